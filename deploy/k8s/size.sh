@@ -7,17 +7,17 @@
 # _helpers.tpl gives the reasons; a test compares the results.
 set -eu
 
-if [ $# -ne 1 ] || ! echo "$1" | grep -Eqx '[1-9][0-9]{0,6}[MG]iB'; then
+if [ $# -ne 1 ] || ! echo "$1" | grep -Eqx '[1-9][0-9]{0,6}[MG]iB?'; then
   echo "usage: $0 MAX_MEMORY, in whole MiB or GiB, such as 512MiB or 4GiB" >&2
   exit 2
 fi
-mib=${1%?iB}
-case $1 in *GiB) mib=$((mib * 1024)) ;; esac
+mib=${1%[MG]i*}
+case $1 in *Gi*) mib=$((mib * 1024)) ;; esac
 
 # In thousandths of a MiB.
 process=$((mib * 1150 + 64000 + (mib > 512 ? mib * 125 : 64000)))
 container=$(((process * 11 + 639999) / 640000 * 64))
-drain=$(((mib + 49) / 50 * 10))
+drain=$(((mib + 39) / 40 * 10))
 drain=$((drain < 30 ? 30 : drain > 3600 ? 3600 : drain))
 
 cat <<END
@@ -38,7 +38,6 @@ patches:
       metadata:
         name: cacheservice
       spec:
-        minReadySeconds: $((drain / 3))
         template:
           spec:
             terminationGracePeriodSeconds: $((drain + 30))

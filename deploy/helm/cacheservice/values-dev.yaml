@@ -1,5 +1,7 @@
 # One small pod, for kind, minikube and the like: helm install cache deploy/helm/cacheservice -f .../values-dev.yaml
 maxMemory: 64MiB
-cpu: 50m
+resources:
+  requests:
+    cpu: 50m
 networkPolicy:
   enabled: false

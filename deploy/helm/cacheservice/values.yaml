@@ -3,12 +3,15 @@
 # overwrite a number that something else has set (docs/operations/kubernetes.md).
 replicas: null
 
-# Memory for the entries of one pod, in MiB or GiB. The container's memory limit and the handoff timeouts are
+# Memory for the entries of one pod, such as 512Mi or 4GiB. The container's memory limit and the handoff timeouts are
 # derived from it.
 maxMemory: 1GiB
 
-# CPU that is reserved for each pod. A node uses one core at most. There is no limit, which would cost latency.
-cpu: 500m
+# As in a container. Memory request and limit are derived from maxMemory unless you set them, in Mi or Gi; a limit that
+# is too low is refused. A node uses one core at most. A CPU limit would cost latency.
+resources:
+  requests:
+    cpu: 500m
 
 # All other settings, by their names in docs/reference/settings.md in lower case. Pods are replaced one by one after a change.
 #   settings:
@@ -29,14 +32,30 @@ persistence:
   # Four times maxMemory: two snapshots, the next one, and a share of the volume that stays free. Like the class, it
   # counts when the volumes are created; an upgrade that changes it is refused.
   size: 4Gi
+  # Refuses a size below 2.5 times maxMemory, or 3.5 times with a journal. Turn it off if you have expanded the volume
+  # claims of an existing release, whose `size` cannot change.
+  checkSize: true
   # Empty for the cluster's default storage class.
   storageClass: ""
 
 image:
   repository: cacheservice
-  # By default the chart's appVersion.
+  # By default the chart's appVersion. Quote tags such as "1.0", "1.10" or "007", which YAML would change.
   tag: ""
   pullPolicy: IfNotPresent
+
+# The Service that applications call, on port 7700. Callers outside the cluster need an ipBlock in
+# networkPolicy.clients, and should use TLS.
+service:
+  # ClusterIP, NodePort or LoadBalancer.
+  type: ClusterIP
+  annotations: {}
+  # As in a Service. Empty values and 0 leave the choice to Kubernetes.
+  clusterIP: ""
+  nodePort: 0
+  externalTrafficPolicy: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
 
 # With TLS, callers need a certificate. A running cluster cannot be switched: install a second one.
 tls:
@@ -76,6 +95,95 @@ metrics:
     - podSelector: *prometheus
       namespaceSelector:
         matchLabels: {kubernetes.io/metadata.name: monitoring}
+  # The label `job` of this release's metrics, which no other cluster may share. By default NAMESPACE/STATEFULSET.
+  job: ""
+  # For the Prometheus operator. Enable either this or serviceMonitor.
+  podMonitor: &monitor
+    enabled: false
+    # By default the release's.
+    namespace: ""
+    # Labels by which Prometheus selects the object. kube-prometheus-stack expects `release: ITS-RELEASE-NAME`.
+    additionalLabels: {}
+    annotations: {}
+    # As in an endpoint of a PodMonitor. The alerts expect an interval of at most 30s.
+    interval: 30s
+    scrapeTimeout: ""
+    relabelings: []
+    metricRelabelings: []
+  serviceMonitor: *monitor
+  # The alerts of monitoring/alerts.yaml, for this release alone.
+  prometheusRule:
+    enabled: false
+    namespace: ""
+    additionalLabels: {}
+    annotations: {}
+    # Labels for each of these alerts, such as `team: shop`.
+    additionalRuleLabels: {}
+    # Names of alerts to leave out, such as CacheserviceNodesGone.
+    disabled: []
+    # Further rules, as in a PrometheusRule. Helm does not expand templates in them.
+    rules: []
+  # monitoring/dashboard.json as a ConfigMap, with the label that the sidecar of Grafana's chart looks for.
+  dashboard:
+    enabled: false
+    namespace: ""
+    additionalLabels:
+      grafana_dashboard: "1"
+    annotations: {}
+
+# The pod of `helm test`, which runs `cacheservice ping`, and its NetworkPolicy rules.
+tests:
+  enabled: true
+
+# Pause of a rolling update after each pod is ready, so that a pod that crashes at once stops the update. It need not
+# grow with maxMemory: a pod is ready only when it has its entries. Kubernetes 1.31.4 ignores it; 1.34.3 does not.
+minReadySeconds: 10
+
+# Timing of the probes, as in a container. They call the gRPC health service.
+startupProbe:
+  enabled: true
+  periodSeconds: 2
+  timeoutSeconds: 2
+  failureThreshold: 30
+livenessProbe:
+  enabled: true
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 3
+readinessProbe:
+  # Must stay on: otherwise a rolling update would stop pods while others still lack their entries.
+  enabled: true
+  periodSeconds: 5
+  timeoutSeconds: 2
+  failureThreshold: 2
+
+# Of the pod and of its container. Both meet the Pod Security Standard "restricted". Remove a field with null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  # The group that may read the TLS key, and write to the volume.
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+
+global:
+  compatibility:
+    openshift:
+      # Omits runAsUser, runAsGroup and fsGroup, which OpenShift assigns: auto (on OpenShift), force or disabled.
+      adaptSecurityContext: auto
+
+# As in a pod. Without a labelSelector, a constraint counts the pods of this release. The defaults are preferences, so
+# that a small or single-zone cluster can run all pods.
+topologySpreadConstraints:
+  - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway}
+  - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}
 
 # Further variables, as in a container. To push metrics and traces (the collector needs networkPolicy.extraEgress, too):
 #   extraEnv:

@@ -11,6 +11,8 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
+  # A new pod that crashes at once stops the update.
+  minReadySeconds: 10
   selector:
     matchLabels:
       app.kubernetes.io/name: cacheservice
@@ -31,6 +33,9 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
+        # The group that may read a TLS key, and write to a volume.
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       # Preferences, so that a small or single-zone cluster can run all nodes.

@@ -57,7 +57,20 @@ def _plain(schema: Any, definitions: dict[str, Any]) -> Any:
     found = {key: _plain(schema[key], definitions) for key in (*_KEPT, *_BOUNDS) if key in schema}
     if "properties" in schema:
         found["properties"] = {name: _plain(each, definitions) for name, each in schema["properties"].items()}
-    return found
+    return _as_helm_reads(found)
+
+
+def _as_helm_reads(schema: dict[str, Any]) -> dict[str, Any]:
+    """Also admits `off` from a values file, which arrives as false, and 0.1 from `--set`, which is a string.
+
+    A schema cannot compare strings with numbers, so the node checks their exact bounds when it starts.
+    """
+    if "off" in schema.get("enum", ()):
+        return {"enum": [*schema["enum"], False]}
+    if schema.get("type") == "number":
+        whole = "0" if schema.get("maximum", 1) < 1 else "[0-9]+"
+        return schema | {"type": ["number", "string"], "pattern": rf"^{whole}\.[0-9]+$"}
+    return schema
 
 
 def write() -> None:

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 DOCKERFILE = DEPLOY.parent / "Dockerfile"
 K8S = DEPLOY / "k8s"
 CHART = DEPLOY / "helm" / "cacheservice"
+MONITORING = CHART / "monitoring"
 
 _VERSION = ("--kube-version", "1.34.0")
 """Of the cluster that Helm should imagine; built with `go install` it does not know one."""
@@ -27,8 +29,21 @@ Tool = Callable[[str], str]
 
 
 def kustomized(tool: Tool, folder: Path) -> list[Object]:
-    done = subprocess.run([tool("kustomize"), "build", str(folder)], capture_output=True, check=True)
-    return list(yaml.safe_load_all(done.stdout))
+    return _rendered(tool("kustomize"), "build", str(folder))
+
+
+def _rendered(*command: str) -> list[Object]:
+    """Runs a command only once, unless it reads files outside deploy/, which a test may have changed."""
+    is_constant = all(Path(word).is_relative_to(DEPLOY) for word in command[1:] if Path(word).is_absolute())
+    text = (_output if is_constant else _output.__wrapped__)(*command)
+    return [found for found in yaml.load_all(text, yaml.CSafeLoader) if found]
+
+
+@cache
+def _output(*command: str) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 def overlaid(tool: Tool, folder: Path, *components: Path, lines: str = "") -> list[Object]:
@@ -48,9 +63,16 @@ def with_prefix(tool: Tool, folder: Path, name: str, *components: Path) -> list[
 
 def charted(tool: Tool, *arguments: str, release: str = "cacheservice", chart: Path = CHART) -> list[Object]:
     """Renders the chart as for an installation in the namespace "shop"."""
-    done = helm(tool, "template", release, str(chart), "--namespace", "shop", *_VERSION, *arguments)
-    assert done.returncode == 0, done.stderr
-    return [found for found in yaml.safe_load_all(done.stdout) if found]
+    return _rendered(
+        tool("helm"), "template", release, str(chart), "--namespace", "shop", *_VERSION, *arguments
+    )
+
+
+def refusal(tool: Tool, *arguments: str) -> str:
+    """Returns the error with which the chart refuses to render."""
+    done = helm(tool, "template", str(CHART), *_VERSION, *arguments)
+    assert done.returncode != 0
+    return done.stderr
 
 
 def helm(tool: Tool, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from collections.abc import Mapping
@@ -10,11 +11,12 @@ from typing import NamedTuple
 
 import yaml
 
-from tests.e2e.deploy.rendering import DEPLOY, Object
+from tests.e2e.deploy.rendering import DEPLOY, MONITORING, Object, Tool, charted, of_kind
 from tests.programs import installed
 
-FILE = DEPLOY / "monitoring" / "alerts.yaml"
-ALERTS = {rule["alert"] for rule in yaml.safe_load(FILE.read_text())["groups"][0]["rules"]}
+FILE = MONITORING / "alerts.yaml"
+GROUPS = yaml.safe_load(FILE.read_text())["groups"]
+ALERTS = {rule["alert"] for rule in GROUPS[0]["rules"]}
 DAY = 86_400
 GONE = "1x10 stale"
 """The series `up` of a pod that is deleted after ten minutes."""
@@ -128,33 +130,74 @@ SCENARIOS = {
 }
 
 
-def labelled(series: str) -> str:
-    name, _, labels = series.removesuffix("}").partition("{")
-    instance = "" if "instance=" in labels else 'instance="0", '
-    return f'{name}{{job="cacheservice", {instance}{labels}}}'
+def samples(namespace: str, series: Mapping[str, str]) -> list[Object]:
+    """The series of the release "blue" in a namespace, with the labels that Prometheus gives them."""
+    found = []
+    for each, values in {**up("1x60"), **series}.items():
+        name, _, labels = each.removesuffix("}").partition("{")
+        job = "kube-state-metrics" if name.startswith("kube_") else f"{namespace}/blue-cacheservice"
+        instance = "" if "instance=" in labels else 'instance="0", '
+        labelled = f'{name}{{job="{job}", namespace="{namespace}", {instance}{labels}}}'
+        found.append({"series": labelled, "values": values.strip()})
+    return found
 
 
-def for_promtool(name: str) -> Object:
-    series, fired = SCENARIOS[name]
-    samples = [
-        {"series": labelled(each), "values": values.strip()}
-        for each, values in {**up("1x60"), **series}.items()
-    ]
+def check_alerts(folder: Path, groups: list[Object], series: list[Object], fired: Mapping[str, str]) -> None:
+    """Checks that exactly these alerts fire, by namespace, and that no others do."""
+    firing = (
+        'label_replace(max_over_time(ALERTS{alertstate="firing"}[1h]), "namespace", "$1", "job", "(.*)/.*")'
+    )
+    alerts = []
+    for namespace, names in fired.items():
+        label = f'namespace="{namespace}"' if namespace else ""
+        alerts += [
+            {"labels": f'{{alertname="Cacheservice{name}", {label}}}', "value": 1} for name in names.split()
+        ]
     expected = {
-        # The comment names the scenario in promtool's report.
-        "expr": f'group by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[1h])) # {name}',
+        "expr": f"group by (alertname, namespace) ({firing})",
         "eval_time": "59m",
-        "exp_samples": [
-            {"labels": f'{{alertname="Cacheservice{alert}"}}', "value": 1} for alert in fired.split()
-        ],
+        "exp_samples": alerts,
     }
-    return {"interval": "1m", "input_series": samples, "promql_expr_test": [expected]}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
+    (folder / "rules.yaml").write_text(json.dumps({"groups": groups}))
+    (folder / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
+    subprocess.run([installed("promtool", "prometheus"), "test", "rules", folder / "test.yaml"], check=True)
 
 
 def test_exactly_the_expected_alerts_fire(tmp_path: Path) -> None:
-    file = tmp_path / "test.yaml"
-    file.write_text(yaml.safe_dump({"rule_files": [str(FILE)], "tests": list(map(for_promtool, SCENARIOS))}))
-    subprocess.run([installed("promtool", "prometheus"), "test", "rules", file], check=True)
+    """Each scenario is a cluster, and one Prometheus watches them all."""
+    series = [each for name, scenario in SCENARIOS.items() for each in samples(name, scenario.series)]
+    check_alerts(tmp_path, GROUPS, series, {name: each.fired for name, each in SCENARIOS.items()})
+
+
+def test_it_is_an_alert_if_no_node_was_ever_scraped(tmp_path: Path) -> None:
+    check_alerts(tmp_path, GROUPS, [], {"": "AllNodesDown"})
+
+
+def test_the_alerts_of_a_release_watch_only_its_own_pods(tool: Tool, tmp_path: Path) -> None:
+    """Three releases have the same name: one is broken, one is healthy, and one is never scraped."""
+    fired = {"shop": "NodeDown NodesDown PodsMissing", "blog": "", "wiki": "AllNodesDown"}
+    groups = []
+    for namespace in fired:
+        values = "metrics.podMonitor.enabled=true,metrics.prometheusRule.enabled=true"
+        made = charted(tool, "--namespace", namespace, "--set", values, release="blue")
+        [group] = of_kind(made, "PrometheusRule")[0]["spec"]["groups"]
+        assert {rule["alert"] for rule in group["rules"]} == ALERTS
+        assert all(f'="{namespace}' in rule["expr"] and "=~" not in rule["expr"] for rule in group["rules"])
+        groups.append(group)
+    broken = {**up("1x60", "0x60", "0x60"), **members(1), WANTED: "3x60", READY: "1x60"}
+    healthy = {**up("1x60", "1x60"), **members(2, 2), WANTED: "2x60", READY: "2x60"}
+    check_alerts(tmp_path, groups, samples("shop", broken) + samples("blog", healthy), fired)
+
+
+def test_a_release_can_omit_add_and_label_alerts(tool: Tool) -> None:
+    own = {"alert": "Own", "expr": "up == 0", "annotations": {"summary": "{{ $value }}"}}
+    chosen = {"disabled": ["CacheserviceNodesGone"], "rules": [own], "additionalRuleLabels": {"team": "a"}}
+    metrics = {"job": "cache", "prometheusRule": {"enabled": True, **chosen}}
+    [made] = of_kind(charted(tool, "--set-json", f"metrics={json.dumps(metrics)}"), "PrometheusRule")
+    *rules, last = made["spec"]["groups"][0]["rules"]
+    assert ({rule["alert"] for rule in rules}, last) == (ALERTS - {"CacheserviceNodesGone"}, own)
+    assert rules[0]["labels"] == {"severity": "warning", "job": "cache", "namespace": "shop", "team": "a"}
 
 
 def test_each_alert_has_a_scenario_and_is_explained() -> None:

@@ -23,12 +23,15 @@ from tests.e2e.deploy.rendering import (
     kustomized,
     of_kind,
     overlaid,
+    refusal,
     rules,
     settings,
     the_pod,
     variables,
 )
+from tests.e2e.deploy.schemas import validate
 
+WITHOUT_TEST = ("--set", "tests.enabled=false")
 OWN_LABELS = ("app.kubernetes.io/managed-by", "app.kubernetes.io/version", "helm.sh/chart")
 
 
@@ -65,6 +68,7 @@ def compared(objects: list[Object]) -> dict[tuple[str, str], Object]:
     ],
 )
 def test_the_chart_and_the_manifests_make_the_same(tool: Tool, overlay: str, arguments: list[str]) -> None:
+    arguments = [*arguments, *WITHOUT_TEST]
     by_helm, by_kustomize = compared(charted(tool, *arguments)), compared(kustomized(tool, K8S / overlay))
     assert by_helm.keys() == by_kustomize.keys()
     for key, made in by_helm.items():
@@ -72,12 +76,12 @@ def test_the_chart_and_the_manifests_make_the_same(tool: Tool, overlay: str, arg
     assert variables(charted(tool, *arguments)) == variables(kustomized(tool, K8S / overlay))
 
 
-@pytest.mark.parametrize("memory", ["1MiB", "300MiB", "4GiB", "40GiB"])
+@pytest.mark.parametrize("memory", ["1MiB", "300Mi", "4Gi", "40GiB"])
 def test_both_derive_the_same_from_one_number(tool: Tool, tmp_path: Path, memory: str) -> None:
     size = tmp_path / "size"
     size.mkdir()
     (size / "kustomization.yaml").write_bytes(subprocess.check_output([K8S / "size.sh", memory]))
-    by_helm = charted(tool, "--set", f"maxMemory={memory}")
+    by_helm = charted(tool, "--set", f"maxMemory={memory}", *WITHOUT_TEST)
     assert compared(overlaid(tool, tmp_path, size)) == compared(by_helm)
 
 
@@ -121,12 +125,89 @@ def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
         ("settings.max_buffer_memory=1G", "max_buffer_memory"),
         (r"podLabels.app\.kubernetes\.io/name=x", "podLabels"),
         ("podAnnotations.headless-service=x", "podAnnotations"),
+        ("settings.ttl_jitter=1.5", "ttl_jitter"),
+        ("settings.compression=true", "compression"),
+        ("readinessProbe.enabled=false", "readinessProbe"),
+        ("resources.limits.memory=1.25Gi", "at least 1536Mi, got 1.25Gi"),
+        ("settings.journal=second", "settings.journal=second needs a volume"),
+        ("settings.namespaces.cart.journal=write", "cart.journal=write needs a volume"),
+        ("persistence.enabled=true,maxMemory=2Gi", "at least 5120Mi, got 4Gi"),
+        ("persistence.enabled=true,persistence.size=3Gi,settings.consistency=strict", "at least 3584Mi"),
+        ("metrics.podMonitor.enabled=true,metrics.serviceMonitor.enabled=true", "counted twice"),
+        ("metrics.podMonitor.enabled=true,metrics.enabled=false", "metrics.enabled=true"),
+        ("metrics.prometheusRule.enabled=true", "metrics.job"),
+        (
+            "metrics.job=a,metrics.prometheusRule.enabled=true,metrics.prometheusRule.disabled={X}",
+            "no alert X",
+        ),
     ],
 )
-def test_misspelt_values_are_refused_by_name(tool: Tool, value: str, words: str) -> None:
-    done = helm(tool, "template", str(CHART), "--set", value)
-    assert done.returncode != 0
-    assert words in done.stderr
+def test_wrong_values_are_refused_by_name(tool: Tool, value: str, words: str) -> None:
+    assert words in refusal(tool, "--set", value)
+
+
+def test_values_arrive_whichever_type_helm_gives_them(tool: Tool, tmp_path: Path) -> None:
+    file = tmp_path / "values.yaml"
+    file.write_text(
+        "image: {tag: 20241231}\nsettings: {compression: off, namespaces: {a: {compression: off}}}"
+    )
+    chosen = "settings.ttl_jitter=0.1,settings.namespaces.a.share=0.25,settings.warmup_timeout_seconds=0"
+    made = charted(tool, "--values", str(file), "--set", chosen, "--set", "maxMemory=512Mi")
+    found = settings_with_json(made)
+    assert (found.compression, found.ttl_jitter, found.warmup_timeout_seconds) == ("off", 0.1, 0)
+    assert (found.namespaces["a"].compression, found.namespaces["a"].share) == ("off", 0.25)
+    assert found.max_memory == 512 << 20
+    assert the_pod(made)[1]["image"] == "cacheservice:20241231"
+    for tag in ("42", "1.10"):
+        assert the_pod(charted(tool, "--set", f"image.tag={tag}"))[1]["image"] == f"cacheservice:{tag}"
+    file.write_text("image: {tag: 1.10}")
+    assert "put the tag in quotes" in refusal(tool, "--values", str(file))
+
+
+def test_pods_and_the_service_can_be_adjusted(tool: Tool, tmp_path: Path) -> None:
+    (tmp_path / "values.yaml").write_text("""
+        minReadySeconds: 0
+        resources: {limits: {memory: 1.5Gi, cpu: 2}}
+        startupProbe: {failureThreshold: 90}
+        livenessProbe: {enabled: false}
+        podSecurityContext: {runAsUser: 1000660000, fsGroup: null}
+        topologySpreadConstraints: [{maxSkew: 2, topologyKey: rack, whenUnsatisfiable: DoNotSchedule}]
+        service: {type: LoadBalancer, nodePort: 30700, annotations: {a: b}, externalTrafficPolicy: Local}
+        persistence: {enabled: true, size: 1Gi, checkSize: false}
+    """)
+    made = charted(tool, "--values", str(tmp_path / "values.yaml"))
+    validate(made)
+    [stateful_set], (pod, container) = of_kind(made, "StatefulSet"), the_pod(made)
+    assert stateful_set["spec"]["minReadySeconds"] == 0
+    assert container["resources"]["requests"] == {"cpu": "500m", "memory": "1.5Gi"}
+    assert container["resources"]["limits"] == {"cpu": 2, "memory": "1.5Gi"}
+    assert container["startupProbe"]["failureThreshold"] == 90
+    assert "livenessProbe" not in container
+    assert pod["spec"]["securityContext"]["runAsUser"] == 1000660000
+    assert "fsGroup" not in pod["spec"]["securityContext"]
+    [spread] = pod["spec"]["topologySpreadConstraints"]
+    assert (spread["topologyKey"], spread["labelSelector"]) == ("rack", stateful_set["spec"]["selector"])
+    [service] = [each for each in of_kind(made, "Service") if each["spec"].get("type") == "LoadBalancer"]
+    assert service["metadata"]["annotations"] == {"a": "b"}
+    assert service["spec"]["externalTrafficPolicy"] == "Local"
+    assert service["spec"]["ports"][0]["nodePort"] == 30700
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        "--api-versions=security.openshift.io/v1",
+        "--set=global.compatibility.openshift.adaptSecurityContext=force",
+    ],
+)
+def test_openshift_assigns_user_and_groups(tool: Tool, argument: str) -> None:
+    made = charted(tool, argument)
+    for pod in (the_pod(made)[0], *of_kind(made, "Pod")):
+        assert pod["spec"]["securityContext"].keys() == {
+            "runAsNonRoot",
+            "seccompProfile",
+            "fsGroupChangePolicy",
+        }
 
 
 def test_settings_of_all_kinds_arrive(tool: Tool, tmp_path: Path) -> None:

@@ -7,7 +7,6 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-import kubernetes_validate
 import pytest
 
 from cacheservice.address import split_address
@@ -29,9 +28,7 @@ from tests.e2e.deploy.rendering import (
     variables,
     with_prefix,
 )
-
-OLDEST, NEWEST = "1.30", "1.37"
-"""The sleep before the stop is there without being asked for since 1.30."""
+from tests.e2e.deploy.schemas import NEWEST, OLDEST, validate
 
 STOP_SECONDS = 10
 """What a node may take to stop when it has drained: it says so to others, and finishes its requests."""
@@ -72,9 +69,7 @@ def test_valid_strictly(objects: list[Object], version: str) -> None:
     assert {"ConfigMap", "PodDisruptionBudget", "Service", "ServiceAccount", "StatefulSet"} <= {
         found["kind"] for found in objects
     }
-    for found in objects:
-        if not found["apiVersion"].startswith("cert-manager.io/"):
-            kubernetes_validate.validate(found, version, strict=True)
+    validate(objects, version)
 
 
 def test_selectors_find_the_pods(objects: list[Object]) -> None:
@@ -86,6 +81,8 @@ def test_selectors_find_the_pods(objects: list[Object]) -> None:
         ("NetworkPolicy", "podSelector"),
     ):
         selectors += [found["spec"][field]["matchLabels"] for found in of_kind(objects, kind)]
+    for test_pod in of_kind(objects, "Pod"):
+        selectors = [each for each in selectors if each != test_pod["metadata"]["labels"]]
     for selector in selectors:
         assert selector
         assert selector.items() <= labels
@@ -150,7 +147,7 @@ def test_times_follow_from_the_memory(objects: list[Object]) -> None:
     assert grace_seconds > sleep_seconds + chosen.drain_seconds + STOP_SECONDS
     assert chosen.drain_seconds >= min(LONGEST_DRAIN_SECONDS, chosen.max_memory / DRAINED_BYTES_A_SECOND)
     [stateful_set] = of_kind(objects, "StatefulSet")
-    assert stateful_set["spec"]["minReadySeconds"] == chosen.drain_seconds // 3
+    assert stateful_set["spec"]["minReadySeconds"] == 10, "unlike the limits, it delays empty pods too"
     assert chosen.warmup_timeout_seconds >= 2 * chosen.drain_seconds
 
 

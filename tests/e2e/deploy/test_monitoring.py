@@ -5,12 +5,17 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+from jsonschema import ValidationError
+
 from tests.e2e.deploy.rendering import (
+    CHART,
     K8S,
     Object,
     Tool,
     charted,
     kustomized,
+    of_kind,
     overlaid,
     rules,
     settings,
@@ -18,6 +23,7 @@ from tests.e2e.deploy.rendering import (
     variables,
     with_prefix,
 )
+from tests.e2e.deploy.schemas import validate
 
 PORT = 7710
 PROMETHEUS = {
@@ -70,4 +76,58 @@ def test_both_can_push_to_a_collector(tool: Tool, tmp_path: Path) -> None:
     assert variables(by_helm)[ENDPOINT["name"]] == ENDPOINT["value"]
     assert variables(by_helm) == variables(by_kustomize)
     assert COLLECTOR in rules(by_helm, "egress")
-    assert rules(by_helm, "egress") == rules(by_kustomize, "egress")
+    assert rules(by_helm, "egress", "cacheservice-nodes") == rules(by_kustomize, "egress")
+
+
+@pytest.mark.parametrize(
+    ("value", "kind", "field"),
+    [("podMonitor", "PodMonitor", "podMetricsEndpoints"), ("serviceMonitor", "ServiceMonitor", "endpoints")],
+)
+def test_the_operator_scrapes_each_pod_once(tool: Tool, value: str, kind: str, field: str) -> None:
+    drop = {"action": "labeldrop", "regex": "container"}
+    common = {"enabled": True, "namespace": "monitoring", "additionalLabels": {"release": 1}}
+    own = {"scrapeTimeout": "5s", "relabelings": [drop], "metricRelabelings": [drop]}
+    metrics = {value: common | own, "prometheusRule": common, "dashboard": common}
+    made = charted(tool, "--set-json", f"metrics={json.dumps(metrics)}")
+    validate(made)
+    [monitor] = of_kind(made, kind)
+    assert (monitor["metadata"]["namespace"], monitor["metadata"]["name"]) == (
+        "monitoring",
+        "cacheservice.shop",
+    )
+    assert monitor["metadata"]["labels"]["release"] == "1"
+    assert monitor["spec"]["namespaceSelector"] == {"matchNames": ["shop"]}
+    [endpoint] = monitor["spec"][field]
+    job, instance, last = endpoint["relabelings"]
+    assert (job["targetLabel"], job["replacement"], last) == ("job", "shop/cacheservice", drop)
+    assert (instance["targetLabel"], instance["sourceLabels"]) == ("instance", ["__meta_kubernetes_pod_name"])
+
+    selected, container = the_pod(made)
+    port_name = endpoint["port"]
+    if kind == "ServiceMonitor":
+        ports = [(each, port) for each in of_kind(made, "Service") for port in each["spec"]["ports"]]
+        [(selected, port_name)] = [
+            (each, port["targetPort"]) for each, port in ports if port["name"] == port_name
+        ]
+        assert selected["spec"]["publishNotReadyAddresses"]
+    assert monitor["spec"]["selector"]["matchLabels"].items() <= selected["metadata"]["labels"].items()
+    assert {"name": port_name, "containerPort": PORT} in container["ports"]
+    assert {"podSelector": PROMETHEUS, "namespaceSelector": MONITORING} in scrapers(made)
+
+    endpoint["intervall"] = "1s"
+    with pytest.raises(ValidationError, match="intervall"):
+        validate([monitor])
+
+
+def test_each_release_has_a_dashboard_of_its_own(tool: Tool) -> None:
+    source = json.loads((CHART / "monitoring/dashboard.json").read_text())
+    names = set()
+    for namespace in ("shop", "blog"):
+        made = charted(tool, "--namespace", namespace, "--set", "metrics.dashboard.enabled=true")
+        [config] = [each for each in made if each["metadata"]["labels"].get("grafana_dashboard") == "1"]
+        [(file, text)] = config["data"].items()
+        dashboard = json.loads(text)
+        assert dashboard["panels"] == source["panels"]
+        assert dashboard["templating"]["list"][1]["current"]["value"] == f"{namespace}/cacheservice"
+        names |= {file, dashboard["uid"], dashboard["title"]}
+    assert len(names) == 6

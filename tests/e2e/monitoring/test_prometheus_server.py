@@ -33,12 +33,11 @@ from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import NAME, Authority
+from tests.e2e.deploy.rendering import MONITORING
 from tests.e2e.monitoring.drawing import drawn, lines_of
 from tests.programs import installed
 
 PATIENT = ("--forward-timeout-seconds", "20", "--replication-timeout-seconds", "20")
-ROOT = Path(__file__).resolve().parents[3]
-MONITORING = ROOT / "deploy" / "monitoring"
 ALERTS = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"][0]["rules"]
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 PANELS = {panel["title"]: [target["expr"] for target in panel["targets"]] for panel in DASHBOARD["panels"]}
@@ -106,12 +105,19 @@ def nodes(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Ite
     tls = authority.issue(folder)
     common = ("--access-file", str(folder / "access.toml"), "--max-memory", "4MiB", *PATIENT)
     snapshots = ("--data-dir", str(folder / "data"), "--snapshot-seconds", "5")
+    journal = (
+        {"CACHESERVICE_NAMESPACES": '{"product": {"journal": "second"}}'}
+        if "SCREENSHOT" in os.environ
+        else {}
+    )
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     made = {}
     for number, address in enumerate(addresses):
         port = free_port()
         flags = ("--seeds", ",".join(addresses), "--http-listen", f"127.0.0.1:{port}")
-        made[port] = NodeProcess(folder, f"n{number}", *flags, *common, *snapshots, listen=address, tls=tls)
+        made[port] = NodeProcess(
+            folder, f"n{number}", *flags, *common, *snapshots, listen=address, tls=tls, variables=journal
+        )
     for node in made.values():
         node.wait_ready()
     yield made
@@ -184,6 +190,16 @@ def has_numbers(prometheus: Prometheus, expression: str) -> bool:
 def test_each_panel_has_data(prometheus: Prometheus, title: str) -> None:
     for expression in PANELS[title]:
         wait_until(partial(has_numbers, prometheus, expression.removesuffix(" or vector(0)")), expression)
+
+
+def test_legends_name_nodes_though_prometheus_knows_only_addresses(prometheus: Prometheus) -> None:
+    assert "{{instance}}" not in json.dumps(DASHBOARD)
+    [target] = next(panel["targets"] for panel in DASHBOARD["panels"] if panel["title"] == "Journal size")
+
+    def legends() -> set[str]:
+        return {line.legend for line in lines_of(target, partial(last_minutes, prometheus, int(time.time())))}
+
+    wait_until(lambda: legends() == {"n0", "n1", "n2"}, "the legend has the ids of the nodes")
 
 
 def test_the_panels_fill_the_grid_once() -> None:

@@ -18,10 +18,16 @@ app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
+{{/* Labels of the pod of `helm test`. With the nodes' labels, it would become a seed and receive calls. */}}
+{{- define "cacheservice.testSelector" -}}
+app.kubernetes.io/name: {{ .Chart.Name }}-test
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
 {{/* Without the chart's own version: a new one should not replace pods whose image stays the same. */}}
 {{- define "cacheservice.podLabels" -}}
 {{ include "cacheservice.selector" . }}
-app.kubernetes.io/version: {{ .Values.image.tag | default .Chart.AppVersion | regexFind "[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?" | quote }}
+app.kubernetes.io/version: {{ include "cacheservice.imageTag" . | regexFind "[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?" | quote }}
 app.kubernetes.io/component: cache
 app.kubernetes.io/part-of: {{ .Chart.Name }}
 {{- end -}}
@@ -32,10 +38,10 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
-{{/* Converts a size such as 1GiB or 4Gi to MiB. */}}
+{{/* Converts a size such as 1GiB or 1.5Gi to whole MiB. */}}
 {{- define "cacheservice.mib" -}}
-{{- $number := regexFind "^[0-9]+" . | int -}}
-{{- if contains "Ti" . }}{{ mul $number 1024 1024 }}{{ else if contains "Gi" . }}{{ mul $number 1024 }}{{ else }}{{ $number }}{{ end -}}
+{{- $unit := get (dict "Gi" 1024 "Ti" 1048576) (regexFind "[GT]i" .) | default 1 -}}
+{{- regexFind "^[0-9.]+" . | mulf $unit | int -}}
 {{- end -}}
 
 {{/*
@@ -53,20 +59,12 @@ max_memory or 64 MiB by default), and a tenth for kernel memory. In MiB, as a mu
 {{- end -}}
 
 {{/*
-Full pods under load hand small entries over at 5 MiB a second (docs/operations/kubernetes.md); in tens of seconds, from half a
-minute, which a busy machine may need even for few, to an hour.
+Allows a full pod under load 4 MiB a second to clean up after the previous handoff, and to hand small entries over
+(docs/operations/kubernetes.md). In tens of seconds, from half a minute, which a busy machine may need, to an hour.
 */}}
-{{- define "cacheservice.handoffSeconds" -}}
-{{- max 30 (min 3600 (mul 10 (divf (include "cacheservice.mib" .Values.maxMemory) 50 | ceil | int))) -}}
-{{- end -}}
-
 {{- define "cacheservice.drainSeconds" -}}
-{{- $full := include "cacheservice.handoffSeconds" . | int -}}
+{{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.mib" .Values.maxMemory) 40 | ceil | int))) -}}
 {{- hasKey .Values.settings "drain_seconds" | ternary (get .Values.settings "drain_seconds") $full | ceil | int -}}
-{{- end -}}
-
-{{- define "cacheservice.tlsSecret" -}}
-{{- .Values.tls.secretName | default (printf "%s-nodes" (include "cacheservice.fullname" .)) -}}
 {{- end -}}
 
 {{/* Variables that all pods share. Only these are checksummed, so that nothing else replaces pods. */}}
@@ -74,8 +72,13 @@ minute, which a busy machine may need even for few, to an hour.
 {{- $drain := include "cacheservice.drainSeconds" . | int -}}
 {{- $derived := dict "max_memory" .Values.maxMemory "drain_seconds" $drain "warmup_timeout_seconds" (max 600 (mul 3 $drain)) -}}
 {{- if .Values.persistence.enabled }}{{ $_ := set $derived "data_dir" "/data" }}{{ end -}}
-{{- range $name, $value := merge dict .Values.settings $derived }}
-CACHESERVICE_{{ upper $name }}: {{ (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
+{{- $settings := mergeOverwrite $derived (deepCopy .Values.settings) -}}
+{{- /* YAML reads an unquoted `off` as false. */ -}}
+{{- range append (values ($settings.namespaces | default dict)) $settings -}}
+  {{- if kindIs "bool" .compression }}{{ $_ := set . "compression" "off" }}{{ end -}}
+{{- end -}}
+{{- range $name, $value := $settings }}
+CACHESERVICE_{{ upper $name }}: {{ include "cacheservice.text" $value | quote }}
 {{- end }}
 {{- end -}}
 
@@ -87,3 +90,48 @@ CACHESERVICE_{{ upper $name }}: {{ (kindIs "string" $value | ternary $value (toJ
 {{ include "cacheservice.fullname" . }}-access
 {{- end -}}
 {{- end }}
+
+{{/* The label `job` of this release's metrics. Alerts and the dashboard tell clusters apart by it. */}}
+{{- define "cacheservice.job" -}}
+{{- .Values.metrics.job | default (printf "%s/%s" .Release.Namespace (include "cacheservice.fullname" .)) -}}
+{{- end -}}
+
+{{/*
+Takes the root context, the values of a monitoring object, and a suffix for its name. In another namespace, the name
+includes the release's namespace, because releases of several namespaces may have the same name.
+*/}}
+{{- define "cacheservice.monitoringMetadata" -}}
+{{- $root := index . 0 -}}
+{{- $chosen := index . 1 -}}
+{{- $name := print (include "cacheservice.fullname" $root) (index . 2) -}}
+{{- with $chosen.namespace -}}
+name: {{ printf "%s.%s" $name $root.Release.Namespace | quote }}
+namespace: {{ quote . }}
+{{- else -}}
+name: {{ quote $name }}
+{{- end }}
+labels:
+  {{- range $key, $value := merge dict ($chosen.additionalLabels | default dict) (include "cacheservice.labels" $root | fromYaml) }}
+  {{ quote $key }}: {{ include "cacheservice.text" $value | quote }}
+  {{- end }}
+{{- with $chosen.annotations }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Egress rules of a NetworkPolicy that allow calls to the nodes, and DNS. */}}
+{{- define "cacheservice.egress" -}}
+- to:
+    - podSelector:
+        matchLabels:
+          {{- include "cacheservice.selector" . | nindent 10 }}
+  ports:
+    - {port: 7700, protocol: TCP}
+# Any destination, because a node-local DNS cache is not a pod. OpenShift's DNS pods listen on 5353.
+- ports:
+    - {port: 53, protocol: UDP}
+    - {port: 53, protocol: TCP}
+    - {port: 5353, protocol: UDP}
+    - {port: 5353, protocol: TCP}
+{{- end -}}

@@ -16,21 +16,15 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "cacheservice.selector" . | nindent 14 }}
+        {{- if .Values.tests.enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "cacheservice.testSelector" . | nindent 14 }}
+        {{- end }}
       ports:
         - {port: 7700, protocol: TCP}
   egress:
-    - to:
-        - podSelector:
-            matchLabels:
-              {{- include "cacheservice.selector" . | nindent 14 }}
-      ports:
-        - {port: 7700, protocol: TCP}
-    # Any destination, because a node-local DNS cache is not a pod. OpenShift's DNS pods listen on 5353.
-    - ports:
-        - {port: 53, protocol: UDP}
-        - {port: 53, protocol: TCP}
-        - {port: 5353, protocol: UDP}
-        - {port: 5353, protocol: TCP}
+    {{- include "cacheservice.egress" . | nindent 4 }}
     {{- with .Values.networkPolicy.extraEgress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
@@ -56,6 +50,23 @@ spec:
         - {port: 7700, protocol: TCP}
     {{- else }} []
     {{- end }}
+{{- if .Values.tests.enabled }}
+---
+# Lets the pod of `helm test` call the nodes, also in a namespace that denies egress by default.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "cacheservice.fullname" . }}-test
+  labels:
+    {{- include "cacheservice.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "cacheservice.testSelector" . | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  egress:
+    {{- include "cacheservice.egress" . | nindent 4 }}
+{{- end }}
 {{- if and .Values.metrics.enabled .Values.metrics.scrapers }}
 ---
 # Admits scrapers to the metrics and the status page.

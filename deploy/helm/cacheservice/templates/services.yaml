@@ -17,6 +17,12 @@ spec:
       {{- if not .Values.tls.enabled }}
       appProtocol: kubernetes.io/h2c
       {{- end }}
+    {{- if .Values.metrics.serviceMonitor.enabled }}
+    # Only on this Service, so that a load balancer never publishes it.
+    - name: http
+      port: 7710
+      targetPort: http
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -24,8 +30,16 @@ metadata:
   name: {{ include "cacheservice.fullname" . | quote }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
+  {{- with .Values.service.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
-  type: ClusterIP
+  {{- range $field, $value := omit .Values.service "annotations" "nodePort" }}
+  {{- if $value }}
+  {{- dict $field $value | toYaml | nindent 2 }}
+  {{- end }}
+  {{- end }}
   ipFamilyPolicy: PreferDualStack
   selector:
     {{- include "cacheservice.selector" . | nindent 4 }}
@@ -35,4 +49,7 @@ spec:
       targetPort: grpc
       {{- if not .Values.tls.enabled }}
       appProtocol: kubernetes.io/h2c
+      {{- end }}
+      {{- with .Values.service.nodePort }}
+      nodePort: {{ . }}
       {{- end }}

@@ -1,3 +1,4 @@
+{{- include "cacheservice.checkValues" . -}}
 {{- include "cacheservice.checkVolumes" . -}}
 {{- $replicas := include "cacheservice.replicas" . -}}
 apiVersion: apps/v1
@@ -20,9 +21,7 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
-  # A pod is ready once it has received its entries. The other pods then drop their temporary replicas, up to a
-  # third of their entries, which makes room for the next pod's handoff.
-  minReadySeconds: {{ div (include "cacheservice.handoffSeconds" .) 3 }}
+  minReadySeconds: {{ int .Values.minReadySeconds }}
   selector:
     matchLabels:
       {{- include "cacheservice.selector" . | nindent 6 }}
@@ -41,36 +40,17 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      serviceAccountName: {{ include "cacheservice.fullname" . | quote }}
-      automountServiceAccountToken: false
-      # Otherwise each Service of the namespace adds variables.
-      enableServiceLinks: false
+      {{- include "cacheservice.podFields" . | nindent 6 }}
       # preStop, handing over, and 25 seconds to finish requests.
       terminationGracePeriodSeconds: {{ add 30 (include "cacheservice.drainSeconds" .) }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        {{- if or .Values.tls.enabled .Values.persistence.enabled }}
-        # The group that may read the key's file, and write to the volume.
-        fsGroup: 10001
-        {{- end }}
-        {{- if .Values.persistence.enabled }}
-        fsGroupChangePolicy: OnRootMismatch
-        {{- end }}
-        seccompProfile:
-          type: RuntimeDefault
-      # Preferences, so that a small or single-zone cluster can run all nodes.
+      {{- with .Values.topologySpreadConstraints }}
+      {{- $ownPods := dict "matchLabels" (include "cacheservice.selector" $ | fromYaml) }}
       topologySpreadConstraints:
-        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
-        - maxSkew: 1
-          topologyKey: {{ . }}
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              {{- include "cacheservice.selector" $ | nindent 14 }}
+        {{- range . }}
+        {{- set (deepCopy .) "labelSelector" (dig "labelSelector" $ownPods .) | list | toYaml | nindent 8 }}
         {{- end }}
-      {{- range $field := list "affinity" "imagePullSecrets" "nodeSelector" "priorityClassName" "tolerations" }}
+      {{- end }}
+      {{- range $field := list "affinity" "priorityClassName" }}
       {{- with index $.Values $field }}
       {{ $field }}:
         {{- toYaml . | nindent 8 }}
@@ -78,8 +58,7 @@ spec:
       {{- end }}
       containers:
         - name: cacheservice
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "cacheservice.containerFields" . | nindent 10 }}
           command: ["cacheservice", "serve"]
           envFrom:
             - configMapRef:
@@ -129,14 +108,7 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
             {{- if .Values.tls.enabled }}
-            - name: CACHESERVICE_TLS_CA
-              value: /tls/ca.crt
-            - name: CACHESERVICE_TLS_CERT
-              value: /tls/tls.crt
-            - name: CACHESERVICE_TLS_KEY
-              value: /tls/tls.key
-            - name: CACHESERVICE_TLS_SERVER_NAME
-              value: {{ .Values.tls.serverName | quote }}
+            {{- include "cacheservice.tlsVariables" . | nindent 12 }}
             {{- if include "cacheservice.accessSecret" . }}
             - name: CACHESERVICE_ACCESS_FILE
               value: /access/access.toml
@@ -168,42 +140,16 @@ spec:
             - name: http
               containerPort: 7710
             {{- end }}
-          {{- $port := .Values.tls.enabled | ternary 7701 7700 }}
-          # Up to 60 s to start; liveness and readiness wait for it.
-          startupProbe:
-            grpc:
-              port: {{ $port }}
-              service: liveness
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 30
-          livenessProbe:
-            grpc:
-              port: {{ $port }}
-              service: liveness
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 3
-          readinessProbe:
-            grpc:
-              port: {{ $port }}
-              service: readiness
-            periodSeconds: 5
-            timeoutSeconds: 2
-            failureThreshold: 2
+          {{- range $field, $service := dict "startupProbe" "liveness" "livenessProbe" "liveness" "readinessProbe" "readiness" }}
+          {{- $probe := index $.Values $field }}
+          {{- if $probe.enabled }}
+          {{- $call := dict "port" ($.Values.tls.enabled | ternary 7701 7700) "service" $service }}
+          {{ $field }}:
+            {{- set (omit $probe "enabled") "grpc" $call | toYaml | nindent 12 }}
+          {{- end }}
+          {{- end }}
           resources:
-            # Request equals limit, so that a full cache fits what was reserved.
-            # No CPU limit: throttling would show as latency and failed probes.
-            requests:
-              cpu: {{ .Values.cpu | quote }}
-              memory: {{ include "cacheservice.containerMib" . }}Mi
-            limits:
-              memory: {{ include "cacheservice.containerMib" . }}Mi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
+            {{- include "cacheservice.resources" . | nindent 12 }}
           volumeMounts:
             - name: tmp
               mountPath: /tmp
@@ -227,10 +173,7 @@ spec:
           emptyDir:
             sizeLimit: 64Mi
         {{- if .Values.tls.enabled }}
-        - name: tls
-          secret:
-            secretName: {{ include "cacheservice.tlsSecret" . | quote }}
-            defaultMode: 0440
+        {{- include "cacheservice.tlsVolume" . | nindent 8 }}
         {{- if include "cacheservice.accessSecret" . }}
         - name: access
           secret:

@@ -6,8 +6,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - CACHESERVICE_MAX_MEMORY=1GiB
-      - CACHESERVICE_DRAIN_SECONDS=210
-      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=630
+      - CACHESERVICE_DRAIN_SECONDS=260
+      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=780
 patches:
   - patch: |
       apiVersion: apps/v1
@@ -15,10 +15,9 @@ patches:
       metadata:
         name: cacheservice
       spec:
-        minReadySeconds: 70
         template:
           spec:
-            terminationGracePeriodSeconds: 240
+            terminationGracePeriodSeconds: 290
             containers:
               - name: cacheservice
                 resources:

@@ -5,10 +5,6 @@ metadata:
 spec:
   template:
     spec:
-      securityContext:
-        # The group that may write to the volume.
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: cacheservice
           volumeMounts:

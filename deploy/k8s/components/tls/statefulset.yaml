@@ -5,9 +5,6 @@ metadata:
 spec:
   template:
     spec:
-      # The key's file is readable by this group.
-      securityContext:
-        fsGroup: 10001
       containers:
         - name: cacheservice
           env:

@@ -15,7 +15,6 @@ patches:
       metadata:
         name: cacheservice
       spec:
-        minReadySeconds: 10
         template:
           spec:
             terminationGracePeriodSeconds: 60

@@ -1,10 +1,11 @@
-# Alerts for Prometheus, explained in docs/operations/monitoring.md. They expect that all nodes of a cluster, and nothing
-# else, have the job "cacheservice", and that it scrapes them at least every 30 seconds.
+# Alerts for Prometheus, explained in docs/operations/monitoring.md.
+# Each cluster needs a job of its own, with "cacheservice" in its name, that scrapes all nodes at least every 30 seconds.
+# The Helm chart replaces the selectors of `job` and `statefulset` by those of a release, so keep their spelling.
 groups:
   - name: cacheservice
     rules:
       - alert: CacheserviceNodeDown
-        expr: up{job="cacheservice"} == 0
+        expr: up{job=~".*cacheservice.*"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -12,7 +13,7 @@ groups:
           description: The other nodes serve its keys. While it is away, some entries have no second copy.
 
       - alert: CacheserviceNodesDown
-        expr: count by (job) (up{job="cacheservice"} == 0) > 1
+        expr: count by (job) (up{job=~".*cacheservice.*"} == 0) > 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -21,17 +22,20 @@ groups:
 
       # A pod that no longer exists is no target: its `up` series vanishes instead of becoming 0.
       - alert: CacheserviceAllNodesDown
-        expr: absent(up{job="cacheservice"} == 1)
+        expr: >
+          (group by (job) (last_over_time(up{job=~".*cacheservice.*"}[1h]))
+          unless on (job) up{job=~".*cacheservice.*"} == 1)
+          or absent_over_time(up{job=~".*cacheservice.*"}[1h])
         for: 1m
-        labels: {severity: critical, job: cacheservice}
+        labels: {severity: critical}
         annotations:
           summary: No node answers, or Prometheus finds none
           description: All reads go to the database, and no other alert of this group can be trusted.
 
       - alert: CacheserviceNodesGone
         expr: >
-          count by (job) (up{job="cacheservice"})
-          < max_over_time((count by (job) (up{job="cacheservice"} == 1))[1h:1m]) / 2
+          count by (job) (up{job=~".*cacheservice.*"})
+          < max_over_time((count by (job) (up{job=~".*cacheservice.*"} == 1))[1h:1m]) / 2
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -51,7 +55,7 @@ groups:
           description: The other pods hold their entries, as far as they have room. See `kubectl describe pods`.
 
       - alert: CacheserviceTooFewMembers
-        expr: cacheservice_cluster_members_missing{job="cacheservice"} > 0
+        expr: cacheservice_cluster_members_missing{job=~".*cacheservice.*"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -59,14 +63,14 @@ groups:
           description: Nodes are down, or this one is cut off from them. Compare `cacheservice members`.
 
       - alert: CacheserviceRestartsOften
-        expr: resets(process_uptime_seconds{job="cacheservice"}[30m]) > 2
+        expr: resets(process_uptime_seconds{job=~".*cacheservice.*"}[30m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has restarted {{ $value }} times in half an hour"
           description: It may never run long enough to write a snapshot. See the log of the previous process.
 
       - alert: CacheserviceNotReady
-        expr: cacheservice_node_ready{job="cacheservice"} == 0
+        expr: cacheservice_node_ready{job=~".*cacheservice.*"} == 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -75,16 +79,16 @@ groups:
 
       - alert: CacheserviceClusterDisagrees
         expr: >
-          max by (job) (cacheservice_cluster_members{job="cacheservice", cacheservice_member_state="alive"})
-          > min by (job) (cacheservice_cluster_members{job="cacheservice", cacheservice_member_state="alive"})
+          max by (job) (cacheservice_cluster_members{job=~".*cacheservice.*", cacheservice_member_state="alive"})
+          > min by (job) (cacheservice_cluster_members{job=~".*cacheservice.*", cacheservice_member_state="alive"})
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: The nodes do not see the same members
-          description: The network between them is interrupted, and both sides serve. Compare `cacheservice members`.
+          description: The network between them is interrupted. Compare `cacheservice members`.
 
       - alert: CacheserviceNodeExcluded
-        expr: cacheservice_node_serving{job="cacheservice"} == 0 and cacheservice_node_ready == 1
+        expr: cacheservice_node_serving{job=~".*cacheservice.*"} == 0 and cacheservice_node_ready == 1
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -92,7 +96,7 @@ groups:
           description: It cannot reach all other nodes, or they cannot reach it. Compare `cacheservice members`.
 
       - alert: CacheserviceNoMajority
-        expr: cacheservice_cluster_minority{job="cacheservice"} == 1
+        expr: cacheservice_cluster_minority{job=~".*cacheservice.*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -100,7 +104,7 @@ groups:
           description: Half of the nodes or more are away. If they run behind a partition, keys have two values.
 
       - alert: CacheserviceKeysUnavailable
-        expr: max by (job, cacheservice_guarantee) (cacheservice_keys_unavailable{job="cacheservice"}) == 1
+        expr: max by (job, cacheservice_guarantee) (cacheservice_keys_unavailable{job=~".*cacheservice.*"}) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -108,7 +112,7 @@ groups:
           description: Keys wait for missing nodes. Start these, or give their data up with `cacheservice forget`.
 
       - alert: CacheserviceTermsChangeOften
-        expr: max by (job) (increase(cacheservice_cluster_terms_total{job="cacheservice"}[5m])) > 15
+        expr: max by (job) (increase(cacheservice_cluster_terms_total{job=~".*cacheservice.*"}[5m])) > 15
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -116,7 +120,7 @@ groups:
           description: Unless an update is rolling out, a node stalls or loses packets, and is excluded repeatedly.
 
       - alert: CacheserviceStrictNamespaceFull
-        expr: rate(cacheservice_store_refusals_total{job="cacheservice"}[5m]) > 0
+        expr: rate(cacheservice_store_refusals_total{job=~".*cacheservice.*"}[5m]) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -124,7 +128,7 @@ groups:
           description: Strict entries are never evicted. Delete some, or give the namespace more memory.
 
       - alert: CacheserviceRefusesRequests
-        expr: rate(cacheservice_request_refused_total{job="cacheservice"}[5m]) > 0
+        expr: rate(cacheservice_request_refused_total{job=~".*cacheservice.*"}[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -134,7 +138,7 @@ groups:
       - alert: CacheserviceEventLoopLate
         expr: >
           histogram_quantile(0.99,
-          sum by (job, instance, le) (rate(cacheservice_event_loop_delay_seconds_bucket{job="cacheservice"}[5m])))
+          sum by (job, instance, le) (rate(cacheservice_event_loop_delay_seconds_bucket{job=~".*cacheservice.*"}[5m])))
           > 0.1
         for: 10m
         labels: {severity: warning}
@@ -143,7 +147,7 @@ groups:
           description: The process does not get enough CPU time. Remove CPU limits, or add nodes.
 
       - alert: CacheserviceReplicationFails
-        expr: rate(cacheservice_replication_failures_total{job="cacheservice"}[5m]) > 1
+        expr: rate(cacheservice_replication_failures_total{job=~".*cacheservice.*"}[5m]) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -151,7 +155,7 @@ groups:
           description: They get them later, but until then these entries have one copy.
 
       - alert: CacheserviceLoadsFail
-        expr: rate(cacheservice_load_failed_total{job="cacheservice"}[5m]) > 1
+        expr: rate(cacheservice_load_failed_total{job=~".*cacheservice.*"}[5m]) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -159,7 +163,7 @@ groups:
           description: The database behind the cache fails or is slow. Callers get stale values where that is allowed.
 
       - alert: CacheserviceJournalFails
-        expr: cacheservice_journal_failing{job="cacheservice"} == 1
+        expr: cacheservice_journal_failing{job=~".*cacheservice.*"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -169,9 +173,9 @@ groups:
       # `increase` misses what a process counted before its first scrape; the second condition has that.
       - alert: CacheserviceJournalLosesChanges
         expr: >
-          increase(cacheservice_journal_lost_total{job="cacheservice"}[15m]) > 0
-          or (cacheservice_journal_lost_total{job="cacheservice"} > 0
-          and process_uptime_seconds{job="cacheservice"} < 900)
+          increase(cacheservice_journal_lost_total{job=~".*cacheservice.*"}[15m]) > 0
+          or (cacheservice_journal_lost_total{job=~".*cacheservice.*"} > 0
+          and process_uptime_seconds{job=~".*cacheservice.*"} < 900)
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} could not put changes into its journal"
@@ -179,9 +183,9 @@ groups:
 
       - alert: CacheserviceSnapshotsFail
         expr: >
-          increase(cacheservice_snapshot_failed_total{job="cacheservice"}[15m]) > 0
-          or (cacheservice_snapshot_failed_total{job="cacheservice"} > 0
-          and cacheservice_snapshot_written_total{job="cacheservice"} == 0)
+          increase(cacheservice_snapshot_failed_total{job=~".*cacheservice.*"}[15m]) > 0
+          or (cacheservice_snapshot_failed_total{job=~".*cacheservice.*"} > 0
+          and cacheservice_snapshot_written_total{job=~".*cacheservice.*"} == 0)
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} could not write a snapshot"
@@ -191,9 +195,9 @@ groups:
       # which would otherwise reset `for`.
       - alert: CacheserviceSnapshotOld
         expr: >
-          (time() - (max_over_time(cacheservice_snapshot_time_seconds{job="cacheservice"}[5m]) > 0)
-          or process_uptime_seconds{job="cacheservice"})
-          > 2 * (last_over_time(cacheservice_snapshot_interval_seconds{job="cacheservice"}[5m]) > 0) + 600
+          (time() - (max_over_time(cacheservice_snapshot_time_seconds{job=~".*cacheservice.*"}[5m]) > 0)
+          or process_uptime_seconds{job=~".*cacheservice.*"})
+          > 2 * (last_over_time(cacheservice_snapshot_interval_seconds{job=~".*cacheservice.*"}[5m]) > 0) + 600
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -201,7 +205,7 @@ groups:
           description: After the loss of all nodes, its entries would be that old, or missing.
 
       - alert: CacheserviceReloadFails
-        expr: cacheservice_reload_failing{job="cacheservice"} == 1
+        expr: cacheservice_reload_failing{job=~".*cacheservice.*"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -209,7 +213,7 @@ groups:
           description: It uses the previous ones, so revoked callers still get in. It may not start again. Its log says why.
 
       - alert: CacheserviceCertificateExpiresSoon
-        expr: cacheservice_certificate_expiry_time_seconds{job="cacheservice"} - time() < 14 * 86400
+        expr: cacheservice_certificate_expiry_time_seconds{job=~".*cacheservice.*"} - time() < 14 * 86400
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -217,7 +221,7 @@ groups:
           description: Renew it. Nodes load new files without a restart.
 
       - alert: CacheserviceCertificateExpires
-        expr: cacheservice_certificate_expiry_time_seconds{job="cacheservice"} - time() < 86400
+        expr: cacheservice_certificate_expiry_time_seconds{job=~".*cacheservice.*"} - time() < 86400
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.cacheservice_file }} of {{ $labels.instance }} expires within a day, or has expired"
@@ -225,23 +229,23 @@ groups:
 
       - alert: CacheserviceLogsErrors
         expr: >
-          increase(cacheservice_log_messages_total{job="cacheservice", cacheservice_log_level="error"}[15m]) > 0
-          or (cacheservice_log_messages_total{job="cacheservice", cacheservice_log_level="error"} > 0
-          and ignoring (cacheservice_log_level) process_uptime_seconds{job="cacheservice"} < 900)
+          increase(cacheservice_log_messages_total{job=~".*cacheservice.*", cacheservice_log_level="error"}[15m]) > 0
+          or (cacheservice_log_messages_total{job=~".*cacheservice.*", cacheservice_log_level="error"} > 0
+          and ignoring (cacheservice_log_level) process_uptime_seconds{job=~".*cacheservice.*"} < 900)
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has logged errors"
           description: For instance a damaged file at its start, or a background task that has failed. Read its log.
 
       - alert: CacheserviceClockWrong
-        expr: increase(cacheservice_clock_jumps_total{job="cacheservice"}[15m]) > 0
+        expr: increase(cacheservice_clock_jumps_total{job=~".*cacheservice.*"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} got versions from the future"
           description: The clock of some node or client is more than a minute wrong.
 
       - alert: CacheserviceReplicasMissing
-        expr: max by (job) (cacheservice_replicas_missing{job="cacheservice"}) > 0
+        expr: max by (job) (cacheservice_replicas_missing{job=~".*cacheservice.*"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -1,0 +1,43 @@
+{{/* Refuses mistakes that values.schema.json cannot express or explain. */}}
+{{- define "cacheservice.checkValues" -}}
+{{- if and (kindIs "float64" .Values.image.tag) (not (regexMatch "^[0-9]{1,15}$" (toJson .Values.image.tag))) -}}
+  {{- fail (printf "image.tag: put the tag in quotes. YAML has read it as the number %v, which may have lost digits, as 1.10 does" .Values.image.tag) -}}
+{{- end -}}
+{{- include "cacheservice.checkPersistence" . -}}
+{{- include "cacheservice.checkMetrics" .Values.metrics -}}
+{{- end -}}
+
+{{- define "cacheservice.checkPersistence" -}}
+{{- $volume := .Values.persistence -}}
+{{- $scopes := dict "settings" .Values.settings -}}
+{{- range $name, $own := .Values.settings.namespaces -}}
+  {{- $_ := set $scopes (printf "settings.namespaces.%s" $name) $own -}}
+{{- end -}}
+{{- $journals := 0 -}}
+{{- range $path, $own := $scopes -}}
+  {{- $hasJournal := ne ($own.journal | default "none") "none" -}}
+  {{- if and $hasJournal (not $volume.enabled) -}}
+    {{- fail (printf "%s.journal=%s needs a volume: set persistence.enabled=true" $path $own.journal) -}}
+  {{- end -}}
+  {{- if or $hasJournal (eq ($own.consistency | default "") "strict") }}{{ $journals = 1 }}{{ end -}}
+{{- end -}}
+{{- if and $volume.enabled $volume.checkSize -}}
+  {{- /* The newest snapshot and the next one must fit into snapshot_share. A journal grows up to max_memory. */ -}}
+  {{- $mib := include "cacheservice.mib" .Values.maxMemory | int -}}
+  {{- $needed := divf 2 (.Values.settings.snapshot_share | default 0.8) | addf $journals | mulf $mib | ceil | int -}}
+  {{- if lt (include "cacheservice.mib" $volume.size | int) $needed -}}
+    {{- fail (printf "persistence.size: maxMemory=%s needs at least %dMi, got %s. If you have expanded the existing volumes, set persistence.checkSize=false" .Values.maxMemory $needed $volume.size) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "cacheservice.checkMetrics" -}}
+{{- $hasMonitor := or .podMonitor.enabled .serviceMonitor.enabled -}}
+{{- if and .podMonitor.enabled .serviceMonitor.enabled -}}
+  {{- fail "metrics: enable either podMonitor or serviceMonitor. With both, every pod would be counted twice" -}}
+{{- else if and $hasMonitor (not .enabled) -}}
+  {{- fail "metrics: a podMonitor or serviceMonitor needs metrics.enabled=true" -}}
+{{- else if and .prometheusRule.enabled (not (or $hasMonitor .job)) -}}
+  {{- fail "metrics.prometheusRule: enable podMonitor or serviceMonitor, or set metrics.job to the name of the job that scrapes the pods" -}}
+{{- end -}}
+{{- end -}}

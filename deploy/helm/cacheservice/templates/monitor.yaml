@@ -1,0 +1,34 @@
+{{- range $kind, $endpoints := dict "PodMonitor" "podMetricsEndpoints" "ServiceMonitor" "endpoints" }}
+{{- $monitor := index $.Values.metrics (untitle $kind) }}
+{{- if $monitor.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: {{ $kind }}
+metadata:
+  {{- include "cacheservice.monitoringMetadata" (list $ $monitor "") | nindent 2 }}
+spec:
+  namespaceSelector:
+    matchNames: [{{ $.Release.Namespace | quote }}]
+  selector:
+    matchLabels:
+      {{- include "cacheservice.selector" $ | nindent 6 }}
+  {{ $endpoints }}:
+    - port: http
+      path: /metrics
+      {{- range $field := list "interval" "scrapeTimeout" "metricRelabelings" }}
+      {{- with index $monitor $field }}
+      {{- dict $field . | toYaml | nindent 6 }}
+      {{- end }}
+      {{- end }}
+      relabelings:
+        - action: replace
+          targetLabel: job
+          replacement: {{ include "cacheservice.job" $ | quote }}
+        # Unlike its address, a pod's name is readable in alerts, and stays the same when the pod is replaced.
+        - action: replace
+          targetLabel: instance
+          sourceLabels: [__meta_kubernetes_pod_name]
+        {{- with $monitor.relabelings }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+{{- end }}
+{{- end }}

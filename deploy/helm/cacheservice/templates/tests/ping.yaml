@@ -1,0 +1,37 @@
+{{- if .Values.tests.enabled }}
+{{- $name := include "cacheservice.fullname" . }}
+# `helm test` calls the cluster through its Service, as an application does.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ $name }}-test
+  labels:
+    {{- include "cacheservice.testSelector" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: test
+    # The pod stays until the next test, because `helm test --logs` reads it afterwards.
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  restartPolicy: Never
+  {{- include "cacheservice.podFields" . | nindent 2 }}
+  containers:
+    - name: ping
+      {{- include "cacheservice.containerFields" . | nindent 6 }}
+      command: ["cacheservice", "ping"]
+      env:
+        - name: CACHESERVICE_TARGET
+          value: {{ $name }}:7700
+        {{- if .Values.tls.enabled }}
+        {{- include "cacheservice.tlsVariables" . | nindent 8 }}
+        {{- end }}
+      resources:
+        requests: {cpu: 50m, memory: 192Mi}
+        limits: {cpu: "1", memory: 192Mi}
+      {{- if .Values.tls.enabled }}
+      volumeMounts:
+        - {name: tls, mountPath: /tls, readOnly: true}
+  # The nodes' certificate is the only one that every access file admits.
+  volumes:
+    {{- include "cacheservice.tlsVolume" . | nindent 4 }}
+      {{- end }}
+{{- end }}
