@@ -104,42 +104,40 @@ def blocks_of(page: Path) -> list[Block]:
     ]
 
 
+def environment() -> dict[str, str]:
+    """Returns the variables of all samples: long timeouts, and no sign that they run within `make test`."""
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("CACHESERVICE_") and name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS")
+    }
+    return inherited | PATIENT_VARIABLES
+
+
 class Reader:
     """Runs the blocks of one page, in a folder that has what the repository has.
 
     It changes only time limits and addresses: ports from 7700 on are free ones, and 10.0.0.1 is 127.0.0.1.
     Large numbers that a command prints, such as versions and process ids, take the place of the
-    document's in later commands.
+    document's in later commands. `launchers` is the folder of a fork server.
     """
 
-    def __init__(self, folder: Path, first_port: int) -> None:
+    def __init__(self, folder: Path, first_port: int, launchers: Path) -> None:
         self._folder = folder
-        _copy_repository(folder)
+        _copy_top_level(folder)
         self._first_port = first_port
         self._numbers: dict[str, str] = {}
         self._background: list[tuple[subprocess.Popen[bytes], Path]] = []
-        # Without what tells `make` that it runs within `make test`.
-        inherited = {
-            name: value
-            for name, value in os.environ.items()
-            if not name.startswith("CACHESERVICE_") and name not in ("MAKEFLAGS", "MAKELEVEL", "MFLAGS")
-        }
+        programs = [launchers, Path(sys.executable).parent, ROOT / ".venv-proto" / "bin", ROOT / ".tools"]
         self._environment = {
-            **inherited,
-            "PATH": os.pathsep.join(
-                [
-                    str(Path(sys.executable).parent),
-                    str(ROOT / ".venv-proto" / "bin"),
-                    str(ROOT / ".tools"),
-                    os.environ["PATH"],
-                ]
-            ),
+            **environment(),
+            "PATH": os.pathsep.join([*map(str, programs), os.environ["PATH"]]),
             "BASE_PORT": str(self._first_port),
             "CACHESERVICE_TARGET": f"127.0.0.1:{self._first_port}",
-            **PATIENT_VARIABLES,
         }
 
     def run(self, block: Block) -> None:
+        _copy_named_folders(block, self._folder)
         if block.mark == "background":
             self._start(block)
         elif block.file:
@@ -238,18 +236,23 @@ class Reader:
         self._numbers |= dict(zip(_VARYING.findall(plain), found.groups(), strict=True))
 
 
-def _copy_repository(folder: Path) -> None:
-    """Copies the repository, so that samples cannot change it. Installed tools are linked."""
+def _copy_top_level(folder: Path) -> None:
+    """Copies the repository's top-level files, so that samples cannot change them. Installed tools are linked."""
     for entry in ROOT.iterdir():
         if entry.name in (".venv", ".venv-proto", ".tools"):
             (folder / entry.name).symlink_to(entry)
-        elif entry.is_dir() and not entry.name.startswith(".") and entry.name not in ("build", "dist"):
-            # Without the files that other processes are about to rename in __pycache__.
-            shutil.copytree(entry, folder / entry.name, ignore=shutil.ignore_patterns("*.pyc.*"))
         elif entry.is_file():
             shutil.copy2(entry, folder)
     # Old enough for make not to install from here.
     os.utime(folder / "pyproject.toml", (0, 0))
+
+
+def _copy_named_folders(block: Block, folder: Path) -> None:
+    """Copies the folders of the repository in which the block names a path."""
+    for name in re.findall(r"(\w+)/", block.code):
+        if name not in ("build", "dist") and (ROOT / name).is_dir() and not (folder / name).exists():
+            # Without the files that other processes are about to rename in __pycache__.
+            shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("*.pyc.*"))
 
 
 def _split(part: str) -> tuple[str, str]:

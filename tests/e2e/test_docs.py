@@ -20,7 +20,8 @@ from cacheservice.cli.main import app
 from cacheservice.server.config import Settings
 from cacheservice.testing import free_port
 from cacheservice.testing.processes import DEADLINE_SECONDS
-from tests.documents import PORTS, ROOT, Block, Reader, blocks_of
+from tests import fork_server
+from tests.documents import PORTS, ROOT, Block, Reader, blocks_of, environment
 
 PAGES = [
     *(
@@ -43,10 +44,16 @@ def samples(page: Path) -> list[Block]:
 
 
 @pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+def launchers() -> Iterator[Path]:
+    with fork_server.launchers(environment()) as folder:
+        yield folder
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory, launchers: Path) -> Iterator[int]:
     """The first of three nodes, as `make run` starts them, for pages that take those for granted."""
     port = free_port(PORTS)
-    reader = Reader(tmp_path_factory.mktemp("nodes"), port)
+    reader = Reader(tmp_path_factory.mktemp("nodes"), port, launchers)
     reader.run(Block("the nodes", 0, "sh", "background", "make run\n"))
     yield port
     reader.close()
@@ -54,13 +61,15 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.mark.parametrize("page", [page for page in PAGES if samples(page)], ids=lambda page: page.name)
 def test_samples_run_in_their_order(
-    page: Path, tmp_path: Path, tool: Callable[[str], str], request: pytest.FixtureRequest
+    page: Path, tmp_path: Path, launchers: Path, tool: Callable[[str], str], request: pytest.FixtureRequest
 ) -> None:
     blocks = samples(page)
     if any("grpcurl " in command for block in blocks for command in block.commands):
         tool("grpcurl")
     starts_nodes = any(block.mark == "background" for block in blocks)
-    reader = Reader(tmp_path, free_port(PORTS) if starts_nodes else request.getfixturevalue("port"))
+    reader = Reader(
+        tmp_path, free_port(PORTS) if starts_nodes else request.getfixturevalue("port"), launchers
+    )
     try:
         for block in blocks:
             reader.run(block)
@@ -68,6 +77,21 @@ def test_samples_run_in_their_order(
         reader.close()
         if not starts_nodes:
             empty(request.getfixturevalue("port"))
+
+
+@pytest.mark.parametrize(
+    ("language", "code"),
+    [
+        ("python", "raise ValueError"),
+        ("python", "import os; os.kill(os.getpid(), 9)"),
+        ("python", "print(1)  # 2"),
+        ("sh", "cacheservice no-such-command"),
+        ("sh", "python -c 'exit(1)'"),
+    ],
+)
+def test_a_wrong_sample_fails(language: str, code: str, tmp_path: Path, launchers: Path) -> None:
+    with pytest.raises(AssertionError):
+        Reader(tmp_path, 0, launchers).run(Block("a page", 1, language, "", code))
 
 
 def empty(port: int) -> None:
