@@ -4,6 +4,7 @@ BASE_PORT ?= 7700
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check
+MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 PYTEST := $(BIN)/python -m pytest --quiet --durations 10 --dist worksteal --numprocesses
 # Tests use a build without the C compiler's optimisations, which take most of the time to compile.
 BUILD := build/$(if $(SOAK),compiled,unoptimised)
@@ -20,10 +21,10 @@ each = (for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-direc
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench proto settings lock wheels tools clean
+.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto settings lock wheels tools clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for their status page
@@ -68,6 +69,10 @@ scan: .tools/done ## Check the manifests and the Helm chart against Checkov's po
 bench: $(if $(NAME),$(VENV)/benchmark build/compiled/made .venv-proto/done .tools/done) ## Measure the compiled build: NAME=peers ARGS=--help; without NAME, list the benchmarks
 	@$(if $(NAME),cd build/compiled && ../../$(BIN)/python,$(PYTHON)) -m benchmarks $(NAME) $(ARGS)
 
+docs: $(VENV)/docs ## Build the documentation site in build/site; fails on a broken link
+	$(MKDOCS) build --strict $(SITE:%=--site-dir %)
+docs-serve: $(VENV)/docs ## Show the documentation site at http://127.0.0.1:8000
+	$(MKDOCS) serve
 proto: .venv-proto/done ## Generate the stubs in cacheservice/v1 from proto/
 	.venv-proto/bin/python tests/generate_stubs.py cacheservice/v1
 settings: $(VENV)/dev ## Generate the table in docs/reference/settings.md and the schema of the chart's values
@@ -87,7 +92,7 @@ $(VENV)/made:
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("cacheservice needs Python 3.11 or later, but %s is %s. Name another one: make run PYTHON=python3.13" % (sys.executable, sys.version.split()[0]))'
 	$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
 	$(PIP) uv==0.13.15; touch $@
-$(addprefix $(VENV)/,run test dev benchmark): $(VENV)/made pyproject.toml
+$(addprefix $(VENV)/,run test dev docs benchmark): $(VENV)/made pyproject.toml
 	@echo "Installing into $(VENV)" && { $(call install,$(@F:run=server)); } && touch $(VENV)/run $@
 # The stubs are generated with the oldest supported protobuf, which newer tools cannot share an environment with.
 .venv-proto/done: tests/stub_tools.txt

@@ -237,7 +237,7 @@ class Reader:
 
 
 def _copy_top_level(folder: Path) -> None:
-    """Copies the repository's top-level files, so that samples cannot change them. Installed tools are linked."""
+    """Copies the top-level files, so that samples cannot change them. Installed tools are linked."""
     for entry in ROOT.iterdir():
         if entry.name in (".venv", ".venv-proto", ".tools"):
             (folder / entry.name).symlink_to(entry)

@@ -1,4 +1,4 @@
-"""Readers and writers for snapshots and journals; docs/operations/persistence.md specifies them.
+"""Readers and writers for snapshots and journals; docs/reference/file-formats.md specifies them.
 
 A snapshot is a version line, compressed blocks and a footer. A journal is a version line and appended
 records, each with a checksum that reveals a torn write. All functions block, and must run in a worker thread.

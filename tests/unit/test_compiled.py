@@ -1,6 +1,6 @@
 """All files on the hot path are compiled, except those with a coroutine.
 
-In a trial, a compiled coroutine continued after it had been cancelled (docs/benchmarks/performance.md).
+In a trial, a compiled coroutine continued after it had been cancelled (docs/design/batching.md).
 """
 
 from __future__ import annotations

@@ -1,0 +1,132 @@
+# `make docs` builds the site, and `make docs-serve` shows it. It loads nothing from other hosts.
+site_name: cacheservice
+site_description: A self-hosted cache cluster that protects your database
+site_dir: build/site
+watch: [cacheservice, proto]
+hooks: [docs/hooks/reference.py, docs/hooks/repository.py]
+exclude_docs: /hooks/
+not_in_nav: /repository/
+validation: { omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn }
+extra_css: [site.css]
+
+theme:
+  name: material
+  font: false
+  icon: { logo: material/database-clock }
+  features: [content.code.copy, navigation.footer, navigation.prune, navigation.sections, navigation.tabs, toc.follow]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: { icon: material/weather-night, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+
+markdown_extensions:
+  - attr_list
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: { permalink: true, toc_depth: 3 }
+
+plugins:
+  - search: { separator: '[\s\-,:;/()]+' }
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            docstring_style: null
+            filters: ["!^_", "!^(allows_direct_reads|placement|read_through)$"]
+            inherited_members: true
+            line_length: 80
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+
+nav:
+  - Home:
+      - Overview: index.md
+      - getting-started.md
+      - Consistency guarantees: consistency.md
+      - repository/CHANGELOG.md
+      - repository/CONTRIBUTING.md
+      - Reporting vulnerabilities: repository/SECURITY.md
+  - Guides:
+      - Basics:
+          - guides/client.md
+          - Caching functions: guides/caching-functions.md
+          - Typed values: guides/typed-values.md
+          - guides/testing.md
+          - Command line: guides/command-line.md
+          - guides/redis.md
+      - Frameworks:
+          - guides/django.md
+          - guides/fastapi.md
+          - SQLAlchemy: guides/sqlalchemy.md
+          - guides/dogpile.md
+          - Go and other languages: guides/other-languages.md
+      - Use cases:
+          - guides/sessions.md
+          - guides/locks-and-rate-limits.md
+          - Collections: guides/collections.md
+          - Pub/sub: guides/pubsub.md
+          - Near cache: guides/near-cache.md
+          - guides/social-feed.md
+  - Operations:
+      - Deploy:
+          - operations/kubernetes.md
+          - operations/docker.md
+          - operations/servers.md
+          - Sizing: operations/sizing.md
+          - Security: operations/security.md
+          - operations/tls.md
+          - operations/proxies.md
+      - Maintain:
+          - Monitoring: operations/monitoring.md
+          - operations/upgrading.md
+          - Persistence: operations/persistence.md
+          - operations/backup.md
+          - Importing data: operations/import.md
+      - Tune:
+          - operations/memory.md
+          - operations/compression.md
+          - Workers: operations/workers.md
+          - operations/hot-keys.md
+          - operations/overload.md
+          - operations/load-testing.md
+          - Access logs: operations/access-logs.md
+  - Reference:
+      - Settings: reference/settings.md
+      - Commands: reference/commands.md
+      - Python:
+          - reference/python/client.md
+          - reference/python/sync-client.md
+          - reference/python/types.md
+          - reference/python/errors.md
+          - reference/python/adapters.md
+          - reference/python/testing.md
+      - gRPC:
+          - Overview: reference/grpc-api.md
+          - reference/proto/cache.md
+          - reference/proto/collections.md
+          - reference/proto/topics.md
+          - reference/proto/cluster.md
+          - reference/proto/admin.md
+      - File formats: reference/file-formats.md
+  - Design:
+      - repository/ARCHITECTURE.md
+      - Replication: design/replication.md
+      - Membership: design/membership.md
+      - Storage engine: design/storage.md
+      - Transports: design/transports.md
+      - design/batching.md
+      - design/optimisation-history.md
+  - Benchmarks:
+      - Performance: benchmarks/performance.md
+      - Cache stampedes: benchmarks/stampede.md
+      - Hit ratio: benchmarks/hit-ratio.md
+      - Snapshots: benchmarks/snapshots.md
