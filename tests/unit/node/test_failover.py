@@ -87,7 +87,7 @@ async def test_when_nobody_who_may_answer_can_be_reached(cluster: Cluster) -> No
     cluster.crash("n3")
     answer = await cluster.one("n1", Get(key))
     assert isinstance(answer, NoOwnerReachable)
-    assert "n2, n3" in answer.message
+    assert "no node that holds it could be reached (n2, n3); retry" in answer.message
 
 
 async def test_a_silent_owner_may_have_done_it_so_only_what_may_repeat_is_repeated(cluster: Cluster) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from cacheservice.node.cluster.configuration import Configuration, Message, Progress, Status, Step, Vote
+from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.ring import RingMember
@@ -86,6 +87,15 @@ def test_each_guarantee_has_its_quorum(
 
 def test_strict_keys_need_three_failure_domains_to_begin() -> None:
     assert served(Nodes("ab").first) == {VOLATILE, DURABLE}
+
+
+def test_a_refusal_names_its_cause_and_the_remedy() -> None:
+    small = Layout(Nodes("ab").first, STRICT).holders("k").refusal
+    assert "too few failure domains for a strict namespace (2 of 3); add nodes" in small
+    first = Nodes("abc").first
+    outvoted = Layout(replace(first, term=first.term + 1), STRICT).holders("k").refusal
+    assert "no majority of the nodes (a, b, c)" in outvoted
+    assert "cacheservice forget" in outvoted
 
 
 def test_no_cluster_is_founded_beside_a_silent_node() -> None:
