@@ -65,7 +65,7 @@ tls:
   # Name that the nodes' certificate contains.
   serverName: cacheservice
   # A secret with access.toml, which says who may do what (docs/operations/security.md). Without one, callers may use all keys;
-  # with a secretName of your own, they may then do everything that a node may.
+  # with a secretName of your own, they then have full access.
   accessSecret: ""
 
 # Restricts who can connect, if the cluster's network plugin supports that.
