@@ -69,7 +69,7 @@ def test_files_that_cannot_be_used_any_longer_are_named(tmp_path: Path, content:
     done = subprocess.run(told.command, input=told.stdin_data, capture_output=True, timeout=60)
     assert done.returncode == 1
     said = done.stderr.decode()
-    assert re.fullmatch(r"error: n1-w0: tls_cert: [^\n]+\n", said), said
+    assert re.fullmatch(r"error: n1-w0: tls_cert(:| must be an existing file,) [^\n]+\n", said), said
     assert "tls_key" not in said
 
 
