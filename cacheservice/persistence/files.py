@@ -14,6 +14,7 @@ import os
 import re
 import shutil
 import stat
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from itertools import count
@@ -488,6 +489,19 @@ class VolumeFull(OSError):
         super().__init__(errno.ENOSPC, "no space left except the reserve for the next snapshot")
 
 
+def _lock_exclusively(descriptor: int, folder: Path) -> None:
+    """Waits up to 10 s for shared locks, which only `_is_locked` takes. Raises BlockingIOError."""
+    for attempts_left in reversed(range(1_000)):
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if not attempts_left or _is_locked(folder):
+                raise
+            time.sleep(0.01)
+        else:
+            return
+
+
 def lock_folder(path: Path) -> int:
     """Creates the folder if necessary, and locks it until the returned descriptor is closed.
 
@@ -501,7 +515,7 @@ def lock_folder(path: Path) -> int:
                 sync_folder(folder.parent)
     descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock_exclusively(descriptor, path)
     except BlockingIOError:
         os.close(descriptor)
         raise UnusableFiles(f"another process uses {path}: each cluster needs its own data_dir") from None

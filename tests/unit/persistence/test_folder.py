@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import multiprocessing
 import os
 import subprocess
@@ -17,7 +18,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
-from cacheservice.persistence.files import DataFolder
+from cacheservice.persistence.files import LOCK, DataFolder, UnusableFiles, lock_folder
 from tests.effort import SOAK
 
 _RANDOM = Random(1)
@@ -172,3 +173,13 @@ def kill_often(path: Path, times: int) -> None:
 @pytest.mark.slow
 def test_a_kill_at_any_moment_costs_the_unfinished_snapshot_alone(tmp_path: Path) -> None:
     kill_often(tmp_path, 200 if SOAK else 10)
+
+
+def test_a_probe_of_the_lock_does_not_fail_a_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with (tmp_path / LOCK).open("w+") as probe:
+        fcntl.flock(probe, fcntl.LOCK_SH)
+        monkeypatch.setattr(time, "sleep", lambda _: probe.close())
+        descriptor = lock_folder(tmp_path)
+    with pytest.raises(UnusableFiles, match="another process"):
+        lock_folder(tmp_path)
+    os.close(descriptor)
