@@ -11,9 +11,9 @@ from cacheservice.errors import (
     DeadlineExceeded,
     NotReady,
     OutcomeUnknown,
+    Overloaded,
     TooFewReplicas,
     Unavailable,
-    WrongOwner,
 )
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
@@ -137,7 +137,7 @@ class Router:
         if (
             isinstance(operation, Write)
             and operation.first_sent_at is not None
-            and isinstance(result, (Unavailable, DeadlineExceeded, WrongOwner))
+            and isinstance(result, (Unavailable, DeadlineExceeded, Overloaded))
             and not isinstance(result, (OutcomeUnknown, TooFewReplicas))
             and not self._shard.is_repeatable(operation)
         ):

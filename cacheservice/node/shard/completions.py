@@ -2,7 +2,8 @@
 
 After RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", SOSP 2015), but records
 expire instead of being acknowledged. A node therefore tracks since when its records are complete, and refuses
-a retry whose first attempt is older.
+a retry whose first attempt is older. A first attempt that its retry has overtaken cannot be recognized,
+so the records of retries are pinned: they are evicted last, and further retries are refused instead.
 
 A key's records belong to its state, and travel in `Change.completions`, in one of two forms:
 
@@ -23,7 +24,7 @@ from zlib import crc32
 
 from mypy_extensions import mypyc_attr
 
-from cacheservice.errors import InvalidArgument
+from cacheservice.errors import InvalidArgument, Overloaded
 from cacheservice.node.budgets import Budgets, text_bytes
 from cacheservice.node.operations import (
     CollectionOutcome,
@@ -33,6 +34,7 @@ from cacheservice.node.operations import (
     DeleteResult,
     Increment,
     IncrementResult,
+    KeyWrite,
     NotStored,
     RateLimit,
     RateLimitResult,
@@ -43,9 +45,12 @@ from cacheservice.node.operations import (
     TouchResult,
     Write,
     WriteCollection,
+    is_idempotent,
 )
 
 RETENTION_MS: Final = 60_000
+PINNED_MS: Final = 10_000
+"""Minimum time for which a primary keeps the record of a retry, whose first attempt may still arrive."""
 MAX_COMPLETION_BYTES: Final = 32 << 20
 MAX_COPY_BYTES: Final = 1 << 20
 """Maximum size of a copy of one key's records. It leaves out the oldest ones."""
@@ -83,6 +88,9 @@ class _Account:
     def __init__(self, name: str) -> None:
         self.name = name
         self.records: deque[_Record] = deque()
+        self.retries: deque[_Record] = deque()
+        """The `as_retried` records, which are not in `records`."""
+        self.retry_bytes = 0
         self.uncharged = 0
         """Bytes that are not in the budget yet. Charging each record would slow down increments."""
 
@@ -164,6 +172,25 @@ class Completions:
     def restoring(self) -> None:
         """Marks earlier completion records as lost, because entries restored from disk come without them."""
         self._lost_until = max(self._lost_until, self._started)
+
+    def admit_retry(self, operation: KeyWrite, now: int) -> None:
+        """Makes room for the record of a retry. Raises Overloaded if pinned records leave none.
+
+        An application's retries may take three quarters of the memory that the others' retries leave. Plain
+        writes and revocations, which come in bulk, may take only half.
+        """
+        account = self._accounts.get(self._budgets.accounts.of(operation.key))
+        if account is None:
+            return
+        while account.retry_bytes > self._share(account, 2) and account.retries[0].time <= now - PINNED_MS:
+            self._evict(account, account.retries, now)
+        is_bulk = is_idempotent(operation) or (isinstance(operation, Delete) and operation.if_version == 1)
+        if account.retry_bytes > self._share(account, 2 if is_bulk else 3):
+            raise Overloaded("too many writes were retried at once", resource=self._budget.resource)
+
+    def _share(self, account: _Account, quarters: int) -> int:
+        others = sum([each.retry_bytes for each in self._accounts.values() if each is not account])
+        return max(0, self._budget.limit - others) * quarters // 4
 
     def add(self, key: str, request_id: int, result: bytes, version: int, now: int) -> bytes:
         """Records the result of a write on its primary. Returns the update for the replicas."""
@@ -251,10 +278,11 @@ class Completions:
     def expire(self, now: int) -> None:
         """Removes a bounded number of expired completion records."""
         for account in self._accounts.values():
-            for _ in range(1_000):
-                if not account.records or account.records[0].time > now - RETENTION_MS:
-                    break
-                self._drop_oldest(account)
+            for queue in [account.records, account.retries]:
+                for _ in range(1_000):
+                    if not queue or queue[0].time > now - RETENTION_MS:
+                        break
+                    self._drop_oldest(account, queue)
             self._charge(account)
 
     def _history(self, key: str) -> _History:
@@ -292,7 +320,10 @@ class Completions:
         record = history.records[request_id] = _Record(history.key, request_id, result, now)
         if result and result[0] < _LOWER_CASE:
             self.retried[history.key] = record
-        history.account.records.append(record)
+            history.account.retries.append(record)
+            history.account.retry_bytes += _max_bytes(record)
+        else:
+            history.account.records.append(record)
         history.account.uncharged += RECORD_BYTES + len(result)
 
     def _charge(self, account: _Account) -> None:
@@ -302,23 +333,34 @@ class Completions:
     def _charge_if_due(self, account: _Account, now: int) -> None:
         """Charges an application for its completion records, in steps of a thousandth of their budget.
 
-        Beyond the budget, the application with the most bytes loses records.
+        Beyond the budget, the application with the most bytes apart from retries loses records. A replica
+        cannot refuse retries, and evicts their records if no others are left.
         """
         budget = self._budget
         if account.uncharged < budget.limit >> 10:
             return
         self._charge(account)
         while budget.total > budget.limit:
-            largest = self._accounts[budget.largest()]
-            while largest.records and budget.total + largest.uncharged > budget.limit:
-                record = self._drop_oldest(largest)
-                prefix = self._budgets.accounts.prefix_of(record.key)
-                if record.time > self._evicted_until.get(prefix, now - RETENTION_MS):
-                    self._evicted_until[prefix] = record.time
+            largest = max(self._accounts.values(), key=self._eviction_rank)
+            queue = largest.records or largest.retries
+            while queue and budget.total + largest.uncharged > budget.limit:
+                self._evict(largest, queue, now)
             self._charge(largest)
 
-    def _drop_oldest(self, account: _Account) -> _Record:
-        record = account.records.popleft()
+    def _eviction_rank(self, account: _Account) -> tuple[bool, int]:
+        held = self._budget.held.get(account.name, 0)
+        return (True, held - account.retry_bytes) if account.records else (False, held)
+
+    def _evict(self, account: _Account, queue: deque[_Record], now: int) -> None:
+        record = self._drop_oldest(account, queue)
+        prefix = self._budgets.accounts.prefix_of(record.key)
+        if record.time > self._evicted_until.get(prefix, now - RETENTION_MS):
+            self._evicted_until[prefix] = record.time
+
+    def _drop_oldest(self, account: _Account, queue: deque[_Record]) -> _Record:
+        record = queue.popleft()
+        if queue is account.retries:
+            account.retry_bytes -= _max_bytes(record)
         account.uncharged -= RECORD_BYTES + len(record.result)
         if self.retried and self.retried.get(record.key) is record:
             del self.retried[record.key]
@@ -329,6 +371,11 @@ class Completions:
                 del self.histories[record.key]
                 account.uncharged -= KEY_BYTES + text_bytes(record.key)
         return record
+
+
+def _max_bytes(record: _Record) -> int:
+    """Returns the memory that a record takes if it is the only one of its key."""
+    return RECORD_BYTES + len(record.result) + KEY_BYTES + text_bytes(record.key)
 
 
 def _age(time: int, now: int) -> int:
@@ -362,7 +409,7 @@ def pack_result(result: Success) -> bytes:
 
 
 def as_retried(packed: bytes) -> bytes:
-    """Marks a result, by an upper-case kind, as that of a retry whose first attempt may be a plain write."""
+    """Marks a result, by an upper-case kind, as that of a retry whose first attempt may still arrive."""
     return packed[:1].upper() + packed[1:]
 
 

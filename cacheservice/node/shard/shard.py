@@ -359,13 +359,13 @@ class Shard:
             completions.replayed += 1
             return unpack_result(operation, recorded), self.confirmation(key)
         first_sent_at, is_repeatable = operation.first_sent_at, self.is_repeatable(operation)
-        if (
-            first_sent_at is not None
-            and not is_repeatable
-            and first_sent_at <= completions.complete_since(key, now)
-        ):
-            completions.refused += 1
-            raise OutcomeUnknown("the node cannot tell whether the first attempt of this write was executed")
+        if first_sent_at is not None:
+            if not is_repeatable and first_sent_at <= completions.complete_since(key, now):
+                completions.refused += 1
+                raise OutcomeUnknown(
+                    "the node cannot tell whether the first attempt of this write was executed"
+                )
+            completions.admit_retry(operation, now)
         result, change = self._execute(operation)
         if change is None:
             if first_sent_at is None:
@@ -376,7 +376,7 @@ class Shard:
         else:
             version = change.version if change.version == self._versions.latest else self._versions.next()
             packed = pack_result(result)
-            if first_sent_at is not None and isinstance(operation, (Set, Delete)):
+            if first_sent_at is not None:
                 packed = as_retried(packed)
             _attach(change, completions.add(key, operation.request_id, packed, version, now))
         return result, change

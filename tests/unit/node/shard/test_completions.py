@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from random import Random
 from typing import Any
 
@@ -10,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
-from cacheservice.errors import InvalidArgument, OutcomeUnknown
+from cacheservice.errors import InvalidArgument, OutcomeUnknown, Overloaded
 from cacheservice.node.budgets import Accounts
 from cacheservice.node.operations import Change, Delete, Get, Increment, KeyWrite, RateLimit, Set, Touch
 from cacheservice.node.shard.completions import RETENTION_MS, Completions
@@ -136,3 +137,54 @@ def test_a_push_cannot_read_the_result_of_a_pop() -> None:
     pair.send(pair.primary, pop, 2)
     with pytest.raises(InvalidArgument, match="request_id"):
         pair.send(pair.primary, push, 2)
+
+
+def small_shard(clock: ManualClock) -> Shard:
+    shard = Shard("n", Store(1 << 20), clock, Namespaces(), Random(0))
+    shard.completions = Completions(clock.now_ms() - 1, shard.budgets, 20_000)
+    return shard
+
+
+def attempt(shard: Shard, write: KeyWrite, first_sent_at: int | None = None) -> object:
+    write.request_id, write.first_sent_at = 1, first_sent_at
+    return shard.apply(write)[0]
+
+
+def test_retried_bulk_writes_leave_room_for_increments() -> None:
+    shard = small_shard(clock := ManualClock())
+    original = attempt(shard, Increment("executed"))
+    for number in range(100):
+        for write in (Set(f"bulk:{number}", b""), Delete(f"revoked:{number}", if_version=1)):
+            with suppress(Overloaded):
+                attempt(shard, write, clock.now_ms())
+    assert attempt(shard, Increment("executed"), clock.now_ms()) == original
+    attempt(shard, Increment("not executed"), clock.now_ms())
+    clock.advance(RETENTION_MS // 2)
+    attempt(shard, Set("later", b""), clock.now_ms())
+
+
+@pytest.mark.parametrize("write", [Increment("k"), Set("k", b"old")])
+@pytest.mark.parametrize("are_retries", [False, True])
+def test_other_writes_do_not_evict_the_record_that_stops_a_late_first_attempt(
+    write: KeyWrite, are_retries: bool
+) -> None:
+    shard = small_shard(clock := ManualClock())
+    attempt(shard, write, clock.now_ms())
+    shard.apply(Set("k", b"7"))
+    for number in range(100):
+        clock.advance(1)
+        with suppress(Overloaded):
+            attempt(shard, Increment(f"other:{number}"), clock.now_ms() if are_retries else None)
+    attempt(shard, write)
+    assert shard.get(Get("k")).value == b"7"
+
+
+def test_a_replica_bounds_the_records_of_retries() -> None:
+    pair = Pair()
+    replica = small_shard(pair.clock)
+    budget = replica.budgets.by_resource["completion records"]
+    for number in range(100):
+        replica.merge(pair.send(pair.primary, Increment(str(number)), 1)[1])
+    assert budget.total <= budget.limit
+    replica.completions.expire(pair.clock.now_ms() + RETENTION_MS)
+    assert budget.total == 0
