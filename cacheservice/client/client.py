@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 
 from cacheservice.address import split_list
 from cacheservice.certificates import Certificates, Tls
+from cacheservice.client.batching.abandoned import AbandonedCall
 from cacheservice.client.batching.batch import (
     Deadlines,
     LeasedCopyBatch,
@@ -29,7 +30,7 @@ from cacheservice.client.batching.hedging import Hedging
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.router import CHECK_SECONDS, Router
 from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.client.cluster.nodes import Nodes
+from cacheservice.client.cluster.nodes import Nodes, is_inconclusive
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.client.collections.collection import Member, Pop, name_of, operation_of
@@ -78,8 +79,9 @@ from cacheservice.client.values.results import (
 )
 from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -976,27 +978,17 @@ class Client(Generic[Value]):
         """Removes all entries with the tag that were written before this call, on all nodes."""
         with self._telemetry.span("invalidate_tag"):
             request = pb.InvalidateTagRequest(tag=checked_text("tag", tag))
-            waited = await self._await_abandoned(lambda _: True)
-            with self._invalidating():
-                response = await self._call(
-                    lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout),
-                    idempotent=True,
-                    extra_seconds=-waited,
-                )
-            return Invalidated(response.removed, tuple(response.unreachable))
+            return await self._invalidate(
+                "", lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout)
+            )
 
     async def invalidate_prefix(self, prefix: str) -> Invalidated:
         """Removes all entries whose key starts with `prefix` and that were written before, on all nodes."""
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
-            waited = await self._await_abandoned(lambda key: key.startswith(prefix))
-            with self._invalidating():
-                response = await self._call(
-                    lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout),
-                    idempotent=True,
-                    extra_seconds=-waited,
-                )
-            return Invalidated(response.removed, tuple(response.unreachable))
+            return await self._invalidate(
+                prefix, lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout)
+            )
 
     async def flush_all(self) -> Invalidated:
         """Removes every entry of the cluster, including locks and the keys of other applications.
@@ -1013,10 +1005,18 @@ class Client(Generic[Value]):
             return await node.admin.Flush(request, timeout=deadline - now())
 
         with self._telemetry.span("flush_all"):
-            waited = await self._await_abandoned(lambda _: True)
-            with self._invalidating():
-                response = await self._call(flush, idempotent=True, extra_seconds=-waited)
-            return Invalidated(response.removed, tuple(response.unreachable))
+            return await self._invalidate("", flush)
+
+    async def _invalidate(
+        self, prefix: str, rpc: Callable[[NodeStubs, float], Awaitable[Any]]
+    ) -> Invalidated:
+        """Makes a call that may remove any key with the prefix."""
+        waited = await self._await_abandoned(lambda key: key.startswith(prefix))
+        with self._invalidating():
+            response = await self._call(
+                partial(self._attempt, rpc, prefix), idempotent=True, extra_seconds=-waited
+            )
+        return Invalidated(response.removed, tuple(response.unreachable))
 
     def scan(self, prefix: str = "", *, values: bool = False) -> Scan[Value]:
         """Iterates over the entries whose key starts with `prefix`, in no particular order.
@@ -1148,10 +1148,18 @@ class Client(Generic[Value]):
         with self._telemetry.span("publish"):
             topic = checked_text("topic", topic)
             request = topics_pb2.PublishRequest(topic=topic, value=self._values.encode(topic, value))
+
+            def send(node: NodeStubs, timeout: float) -> Awaitable[topics_pb2.PublishResponse]:
+                return node.topics.Publish(request, timeout=timeout)
+
+            waited = await self._wait_while(
+                lambda router: router.abandoned.has_call_for(topic, is_topic=True)
+            )
             response = await self._call(
-                lambda node, timeout: node.topics.Publish(request, timeout=timeout),
+                partial(self._attempt, send, topic, is_topic=True),
                 idempotent=False,
                 first=self._primary(topic),
+                extra_seconds=-waited,
             )
             return int(response.subscribers)
 
@@ -1267,7 +1275,9 @@ class Client(Generic[Value]):
         if size <= MAX_ON_STREAM and not extra_seconds:
             return await stream.execute(kind, key, operation, size)
         if kind is not LookupBatch:
-            extra_seconds -= await self._await_abandoned(key.__eq__, extra_seconds)
+            extra_seconds -= await self._wait_while(
+                lambda router: router.abandoned.blocks(key) or key in router.cancelled_keys(), extra_seconds
+            )
         call, timeout = UnaryOperation(operation), self._timeout + extra_seconds
         deadline = asyncio.get_running_loop().time() + timeout
         try:
@@ -1276,20 +1286,62 @@ class Client(Generic[Value]):
             return await self._call(
                 call.send, idempotent=True, first=stream.address, extra_seconds=extra_seconds
             )
-        except (asyncio.CancelledError, Unavailable, Overloaded):
-            if call.request_id:
+        except (asyncio.CancelledError, CacheServiceError) as error:
+            is_settled = isinstance(error, CacheServiceError) and not (
+                call.is_retry or is_inconclusive(error)
+            )
+            if call.request_id and not is_settled:
                 router.abandon(key, call.request_id, deadline)
             raise
 
-    async def _await_abandoned(self, is_written: Callable[[str], bool], extra_seconds: float = 0) -> float:
-        """Waits until no abandoned write of the keys can take effect any more. Returns the seconds waited."""
+    async def _attempt(
+        self,
+        rpc: Callable[[NodeStubs, float], Awaitable[Any]],
+        name: str,
+        node: NodeStubs,
+        timeout: float,
+        *,
+        is_topic: bool = False,
+    ) -> Any:
+        """Sends one attempt of an invalidation or a message; see `AbandonedCall`.
+
+        It outlives a cancelled caller, so that later calls wait only for its response, not its deadline.
+        """
+        loop = asyncio.get_running_loop()
+        expires_at = loop.time() + timeout
+
+        async def send() -> Any:
+            return await rpc(node, expires_at - loop.time())
+
+        response = asyncio.create_task(send())  # Closing the client ends it with an error.
+        response.add_done_callback(consume_exception)
+        try:
+            return await asyncio.shield(response)
+        except (asyncio.CancelledError, CallFailed):
+            call = AbandonedCall(name, is_topic, expires_at, response)
+            if call.is_in_flight and not self._is_closed:
+                self._router().abandon_call(call)
+            raise
+
+    async def _await_abandoned(self, is_written: Callable[[str], bool]) -> float:
+        """Waits for the writes of these keys that have been abandoned so far. Returns the seconds waited."""
+
+        def is_blocked(router: Router) -> bool:
+            nonlocal is_written
+            keys = router.blocked_keys(is_written)
+            is_written = keys.__contains__
+            return bool(keys)
+
+        return await self._wait_while(is_blocked)
+
+    async def _wait_while(self, is_blocked: Callable[[Router], bool], extra_seconds: float = 0) -> float:
+        """Returns the seconds waited. Raises DeadlineExceeded after the timeout plus `extra_seconds`."""
         self._bind_loop(loop := asyncio.get_running_loop())
         began, waited = loop.time(), 0.0
-        while self._opened is not None and (keys := self._opened.blocked_keys(is_written)):
-            is_written = keys.__contains__
+        while self._opened is not None and is_blocked(self._opened):
             await asyncio.sleep(CHECK_SECONDS)
             if (waited := loop.time() - began) >= self._timeout + extra_seconds:
-                raise DeadlineExceeded("an earlier write of the key did not end in time")
+                raise DeadlineExceeded("an earlier call for the key or topic did not end in time")
         return waited
 
     def _read_leased(self, key: str) -> Awaitable[LeasedRead]:

@@ -104,7 +104,7 @@ class Coordinator:
             node_id = self._router.next_node(budget, operations[0], NOWHERE)
             if node_id is not None and node_id != self._router.node_id:
                 return self._forward(operations[0], node_id, budget, timeout_ms)
-        return self.spawn(self._forwarder.execute(operations, timeout_ms=timeout_ms, hops_left=hops_left))
+        return self.spawn(self._forwarder.execute_within(budget, operations))
 
     def get_many(
         self,
@@ -186,6 +186,7 @@ class Coordinator:
         except PeerUnreachable as failure:
             failure.__traceback__ = None  # A reference cycle through `sent` would keep the value in memory.
             self._router.record_attempt(1, attempt.timeout_ms, failure)
+            attempt.budget.record_unanswered(failure, attempt.sent_at + attempt.timeout_ms)
             result = self._router.result_after_failure(attempt.operation, failure, attempt.sent_at)
         except Exception:
             _copy_outcome(attempt.results, sent)
@@ -196,8 +197,7 @@ class Coordinator:
             attempt.results.set_result([result])
             return
         unreachable = frozenset((attempt.node_id,)) if result is None else NOWHERE
-        left_ms = attempt.budget.deadline - attempt.budget.clock.now_ms()
-        work = self._forwarder.execute((attempt.operation,), timeout_ms=left_ms, unreachable=unreachable)
+        work = self._forwarder.execute_within(attempt.budget, (attempt.operation,), unreachable)
         retry = self.spawn(work).future
         retry.add_done_callback(partial(_copy_outcome, attempt.results))
         attempt.results.add_done_callback(lambda _: retry.cancel())

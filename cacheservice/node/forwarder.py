@@ -14,6 +14,7 @@ from typing import Any
 from cacheservice.clock import Clock
 from cacheservice.errors import (
     AnswerTooLarge,
+    CacheServiceError,
     DeadlineExceeded,
     WrongOwner,
     format_key,
@@ -25,7 +26,7 @@ from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import T
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, keys_of
+from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, Write, keys_of
 from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS, Router, result_from_peer, set_retry_windows
 from cacheservice.node.shard.columns import Reads, Row, Writes
@@ -70,20 +71,20 @@ class Forwarder:
         self.lease_waits = LeaseWaits(self._get_one, shard, clock, max_lease_waiters)
 
     def execute(
-        self,
-        operations: Sequence[Operation],
-        *,
-        timeout_ms: int,
-        hops_left: int = MAX_HOPS,
-        unreachable: frozenset[str] = NOWHERE,
+        self, operations: Sequence[Operation], *, timeout_ms: int, hops_left: int = MAX_HOPS
     ) -> Coroutine[Any, Any, list[Result]]:
-        """Executes each operation like `Coordinator.route`. The `unreachable` nodes have just failed."""
+        """Executes each operation like `Coordinator.route`."""
         # The deadline is fixed now, because the process may stall before the coroutine starts.
-        return self._execute(self._router.new_budget(timeout_ms, hops_left), operations, unreachable)
+        return self.execute_within(self._router.new_budget(timeout_ms, hops_left), operations)
 
-    async def _execute(
-        self, budget: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str]
+    async def execute_within(
+        self, budget: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str] = NOWHERE
     ) -> list[Result]:
+        """Continues a request that has a budget already. The `unreachable` nodes have just failed.
+
+        A write with a request id fails only once its attempts have expired, so none can follow the caller's
+        next write. If a retry succeeds, its completion record stops them.
+        """
         # The size of a pop is unknown until its owner has removed the elements. So the operations go out in
         # parts, each with as many pops as would fit into the response if they emptied the largest lists.
         results: list[Result] = []
@@ -97,6 +98,8 @@ class Forwarder:
             done = await self._execute_with_retries(budget, part, unreachable)
             room -= sum(result_bytes(*each) for each in zip(part, done, strict=True) if is_pop(each[0]))
             results += map(self._router.final_result, part, done)
+        if budget.in_flight_until and any(map(_is_failed_write, operations, results)):
+            await asyncio.sleep(max(0, budget.in_flight_until + 1 - self._clock.now_ms()) / 1_000)
         return fit_results(operations, results, self._shard.max_response_bytes)
 
     async def _execute_with_retries(
@@ -225,6 +228,7 @@ class Forwarder:
         try:
             results = await self._call(0 if alone else len(operations), timeout_ms, request)
         except PeerUnreachable as failure:
+            budget.record_unanswered(failure, sent_at + timeout_ms)
             return [
                 self._router.result_after_failure(operation, failure, sent_at) for operation in operations
             ]
@@ -284,14 +288,20 @@ class Forwarder:
         self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int]
     ) -> Coroutine[Any, Any, Writes]:
         """Writes the rows as columns, with one request per primary."""
-        return self._set_many(rows, self._clock.now_ms() + timeout_ms, request_ids)
+        return self._set_many(rows, self._router.new_budget(timeout_ms, MAX_HOPS), request_ids)
 
-    async def _set_many(self, rows: Sequence[Row], deadline: int, request_ids: Sequence[int]) -> Writes:
+    async def _set_many(
+        self, rows: Sequence[Row], budget: RequestBudget, request_ids: Sequence[int]
+    ) -> Writes:
         writes, began = Writes.none(len(rows)), self._clock.now_ms()
         unanswered: set[int] = set()
 
+        def failed(positions: list[int], failure: PeerUnreachable, expires_at: int) -> None:
+            unanswered.update(positions)
+            budget.record_unanswered(failure, expires_at)
+
         async def write_to(primary: str, positions: list[int]) -> list[int]:
-            if (timeout_ms := deadline - self._clock.now_ms()) <= 0:
+            if (timeout_ms := budget.deadline - self._clock.now_ms()) <= 0:
                 return positions
             subset = [rows[position] for position in positions]
             if primary == self._node_id:
@@ -299,7 +309,7 @@ class Forwarder:
             else:
                 write = partial(self._transport.write, primary, subset)
                 sent_bytes = sum([len(row[1]) for row in subset])
-                on_failure = partial(unanswered.update, positions)
+                on_failure = partial(failed, positions)
                 part = await self._try_columns(
                     primary, len(subset), timeout_ms, write, sent_bytes, on_failure
                 )
@@ -309,13 +319,12 @@ class Forwarder:
             return []
 
         if remaining := await self._scatter([row[0] for row in rows], write_to):
-            left_ms = deadline - self._clock.now_ms()
             operations = [Set(*rows[position]) for position in remaining]
             if request_ids:
                 for position, operation in zip(remaining, operations, strict=True):
                     operation.request_id = request_ids[position]
                     operation.first_sent_at = began if position in unanswered else None
-            writes.put(remaining, Writes.of(await self.execute(operations, timeout_ms=left_ms)))
+            writes.put(remaining, Writes.of(await self.execute_within(budget, operations)))
         return writes
 
     async def _scatter(
@@ -335,17 +344,22 @@ class Forwarder:
         left_ms: int,
         request: Callable[..., Awaitable[T | None]],
         sent_bytes: int = 0,
-        on_failure: Callable[[], None] = lambda: None,
+        on_failure: Callable[[PeerUnreachable, int], None] = lambda *_: None,
     ) -> T | None:
         """Sends an idempotent batch. Returns None if the primary does not respond or is not up to date."""
         if not primary or primary in self._agreement.unreachable:
             return None
         timeout_ms = self._router.attempt_timeout_ms(left_ms, sent_bytes, idempotent=True)
+        expires_at = self._clock.now_ms() + timeout_ms
         try:
             return await self._call(count, timeout_ms, request)
-        except PeerUnreachable:
-            on_failure()
+        except PeerUnreachable as failure:
+            on_failure(failure, expires_at)
             return None
+
+
+def _is_failed_write(operation: Operation, result: Result) -> bool:
+    return isinstance(operation, Write) and operation.request_id > 0 and isinstance(result, CacheServiceError)
 
 
 def _wrong_owner(node_id: str, operation: Operation) -> WrongOwner:

@@ -1,7 +1,8 @@
-"""Revokes writes that were given up while an attempt may still reach a node.
+"""Holds later writes back while an attempt that was given up may still be executed.
 
 A revocation is a retry with the write's request id that changes nothing. Its completion record keeps the
 write from being executed afterwards. It is sent only if the key is written again before the attempt expires.
+Invalidations and messages have no request ids, so their attempts must get a response, or expire.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from functools import partial
 from typing import Any
 
 from cacheservice.client.batching.batch import Batch
-from cacheservice.errors import InvalidArgument, Unavailable
+from cacheservice.client.cluster.nodes import NO_RESPONSE, error_of
+from cacheservice.errors import InvalidArgument, OutcomeUnknown, Unavailable
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import cache_pb2 as pb
 
 _NO_SUCH_VERSION = 1
@@ -29,6 +32,30 @@ class _Write:
     """Why the last revocation failed."""
 
 
+@dataclass(frozen=True, slots=True)
+class AbandonedCall:
+    """An attempt to invalidate keys with the prefix `name`, or to publish to the topic `name`."""
+
+    name: str
+    is_topic: bool
+    expires_at: float
+    response: asyncio.Future[Any]
+
+    def blocks(self, name: str, *, is_topic: bool) -> bool:
+        matches = name == self.name if is_topic else name.startswith(self.name)
+        return matches and is_topic == self.is_topic and self.is_in_flight
+
+    @property
+    def is_in_flight(self) -> bool:
+        """Whether the attempt may still be on its way to a node, or from there to another one."""
+        if not self.response.done() or self.response.cancelled():
+            return True
+        if not isinstance(failure := self.response.exception(), CallFailed):
+            return False
+        error, maybe_executed = error_of(failure)
+        return maybe_executed and type(error) in (*NO_RESPONSE, OutcomeUnknown)
+
+
 class AbandonedWrites:
     """The writes with an attempt that got no response, and has not expired. Times are the event loop's."""
 
@@ -36,6 +63,7 @@ class AbandonedWrites:
         """`send` executes a key's revocation, ahead of the writes that wait for it."""
         self.by_key: dict[str, dict[int, _Write]] = {}
         """The writes by key and request id."""
+        self.calls: list[AbandonedCall] = []
         self._send = send
 
     def add(
@@ -56,16 +84,21 @@ class AbandonedWrites:
             self.add(key, batch.request_id + offset, batch.failover_at, caller)
 
     def expire(self, now: float) -> None:
+        self.calls = [call for call in self.calls if call.expires_at > now and call.is_in_flight]
         for key, writes in list(self.by_key.items()):
             for request_id in [each for each, write in writes.items() if write.expires_at <= now]:
                 self._remove(key, request_id)
+
+    def has_call_for(self, name: str, *, is_topic: bool = False) -> bool:
+        """Whether a write of this key, or a message to this topic, must wait for one of `calls`."""
+        return any(call.blocks(name, is_topic=is_topic) for call in self.calls)
 
     def blocks(self, key: str) -> bool:
         """Whether a new write of the key must wait. Starts the revocations that it waits for.
 
         Raises Unavailable if one has failed; the next call tries again.
         """
-        is_blocked = False
+        is_blocked = self.has_call_for(key)
         for request_id, write in list(self.by_key.get(key, {}).items()):
             if write.caller is not None and not write.caller.done():
                 continue

@@ -629,10 +629,12 @@ class UnaryOperation:
         self._first_sent_at = monotonic()
         self.request_id = 0
         """Chosen when a write is first sent."""
+        self.is_retry = False
 
     def send(self, node: NodeStubs, timeout: float) -> Awaitable[Any]:
         attempt = getattr(getattr(self._request, "terms", self._request), "attempt", None)
         if attempt is not None and attempt.request_id:
+            self.is_retry = True
             # The node starts the timeout when the call arrives, so allow for the way there.
             attempt.retry_window_ms = _window_ms(
                 monotonic() - self._first_sent_at + timeout + min(timeout, 1.0)

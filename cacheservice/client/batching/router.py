@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
-from cacheservice.client.batching.abandoned import AbandonedWrites
+from cacheservice.client.batching.abandoned import AbandonedCall, AbandonedWrites
 from cacheservice.client.batching.batch import (
     Batch,
     Deadlines,
@@ -90,7 +90,7 @@ class Router:
         self._closing: set[asyncio.Future[None]] = set()
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
-        self._abandoned = AbandonedWrites(self._send_revocation)
+        self.abandoned = AbandonedWrites(self._send_revocation)
         self._checking: asyncio.TimerHandle | None = None
         self._skipped_check = False
         self._is_closed = False
@@ -277,14 +277,14 @@ class Router:
         dropped = set(batch.cancelled_rows())
         blocked: set[str] = set()
         if not batch.request_id:  # A retry has waited before its first attempt.
-            blocked = self._cancelled_keys()
+            blocked = self.cancelled_keys()
             for earlier in self._postponed:
                 if not earlier.is_in_doubt:
                     blocked.update(earlier.keys)
-            if self._abandoned.by_key:
+            if self.abandoned.by_key or self.abandoned.calls:
                 for row, key in enumerate(batch.keys):
                     try:
-                        if self._abandoned.blocks(key):
+                        if self.abandoned.blocks(key):
                             blocked.add(key)
                     except Unavailable as error:
                         batch.receiver.failed(row, key, error)
@@ -298,20 +298,26 @@ class Router:
         ready = [row for row in rows if batch.keys[row] not in blocked]
         return batch.select(ready) if ready else None
 
-    def _cancelled_keys(self) -> set[str]:
+    def cancelled_keys(self) -> set[str]:
+        """Returns the keys of the writes in flight whose callers have been cancelled."""
         streams = (*self._streams.values(), *self._leaving)
         return {key for each in streams for key in each.cancelled_write_keys()}
 
     def blocked_keys(self, is_written: Callable[[str], bool]) -> set[str]:
-        """Returns the keys of abandoned writes for which a unary write must wait. Raises Unavailable."""
-        keys = [key for key in self._abandoned.by_key if is_written(key)]
-        return {*filter(is_written, self._cancelled_keys()), *filter(self._abandoned.blocks, keys)}
+        """Returns the keys of abandoned writes that an invalidation must wait for. Raises Unavailable."""
+        keys = [key for key in self.abandoned.by_key if is_written(key)]
+        return {*filter(is_written, self.cancelled_keys()), *filter(self.abandoned.blocks, keys)}
 
     def abandon(self, key: str, request_id: int, expires_at: float) -> None:
         """Records a unary write that may be executed until `expires_at`, although its caller has given up."""
         if not self._is_closed:
-            self._abandoned.add(key, request_id, expires_at)
+            self.abandoned.add(key, request_id, expires_at)
             self._schedule_check()
+
+    def abandon_call(self, call: AbandonedCall) -> None:
+        """Records an invalidation or a message that later writes or messages must wait for."""
+        self.abandoned.calls.append(call)
+        self._schedule_check()
 
     def _send_revocation(self, key: str, operation: pb.KeyOperation) -> asyncio.Future[Any]:
         future = self._new_future()
@@ -398,7 +404,7 @@ class Router:
             and batch.is_deduplicated
             and self._loop.time() < batch.failover_at
         ):
-            self._abandoned.add_batch(batch)
+            self.abandoned.add_batch(batch)
         if batch.is_in_doubt and not batch.is_deduplicated:
             batch.fail(error)
             return
@@ -554,10 +560,10 @@ class Router:
         if not self._skipped_check:
             for stream in streams:
                 stream.check(now)
-        self._abandoned.expire(now)
+        self.abandoned.expire(now)
         self._route_postponed()
         self._close_departed()
-        if self._abandoned.by_key or not all(stream.is_idle for stream in streams):
+        if self.abandoned.by_key or self.abandoned.calls or not all(stream.is_idle for stream in streams):
             self._schedule_check()
 
 

@@ -33,7 +33,7 @@ class DeadlineChannel(Channel):
     def unary_unary(self, path: str, *codecs: Any, **options: Any) -> Callable[..., Awaitable[Any]]:
         call = super().unary_unary(path, *codecs, **options)
         service, _, method = path.rpartition("/")
-        is_write = service.endswith(_SERVICES) and method not in _HARMLESS_IF_LATE
+        is_write = method == "Flush" or (service.endswith(_SERVICES) and method not in _HARMLESS_IF_LATE)
         return partial(self._write, call) if is_write else call
 
     async def _write(

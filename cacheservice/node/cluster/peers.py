@@ -97,6 +97,13 @@ class RequestBudget:
         self.clock = clock
         self.deadline = deadline
         self.hops_left = hops_left
+        self.in_flight_until = 0
+        """Until this time, a forwarded attempt that got no response may still be executed; 0 if none."""
+
+    def record_unanswered(self, failure: PeerUnreachable, expires_at: int) -> None:
+        """Records a forwarded attempt that has failed, and whose own deadline is `expires_at`."""
+        if failure.maybe_executed:
+            self.in_flight_until = max(self.in_flight_until, expires_at)
 
     def attempt_ms(self, limit_ms: int, size: int = 0) -> int:
         """Returns the timeout for one attempt to send `size` bytes: at most half of the remaining time."""

@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from cacheservice.clock import Clock
-from cacheservice.errors import NoOwnerReachable, OutcomeUnknown, WrongOwner, format_key
+from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, OutcomeUnknown, WrongOwner, format_key
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -81,15 +81,19 @@ class Topics:
             self.primary.ring_changed()
             self.subscriptions.ring_changed()
 
-    async def publish(self, topic: str, value: bytes, timeout_ms: int) -> int:
+    def publish(self, topic: str, value: bytes, timeout_ms: int) -> Coroutine[Any, Any, int]:
         """Publishes a message. Returns the number of subscribers that it was queued for.
 
         Raises OutcomeUnknown if the owner did not respond, so that subscribers may or may not get it.
         """
-        deadline = self._clock.now_ms() + timeout_ms
+        return self._publish(topic, value, self._clock.now_ms() + timeout_ms)
+
+    async def _publish(self, topic: str, value: bytes, deadline: int) -> int:
         unreachable: set[str] = set()
         while True:
             owner = self._owner(topic, unreachable)
+            if self._clock.now_ms() >= deadline:
+                raise DeadlineExceeded("the deadline passed before the message could be published")
             try:
                 if owner == self._peers.node_id:
                     return self.primary.publish(topic, value)

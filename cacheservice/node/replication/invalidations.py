@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from cacheservice.clock import Clock
-from cacheservice.errors import NoOwnerReachable, NotReady
+from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
@@ -101,13 +102,19 @@ class Invalidations:
                 self.record(repeated)
                 self._remove(repeated)
 
-    async def invalidate(self, kind: FenceKind, pattern: str, timeout_ms: int) -> InvalidationResult:
+    def invalidate(
+        self, kind: FenceKind, pattern: str, timeout_ms: int
+    ) -> Coroutine[Any, Any, InvalidationResult]:
         """Removes all entries with the tag or prefix from all nodes. Concurrent writes may survive.
 
         Like a write, it needs all members: raises Unavailable unless each has responded, or was excluded,
         within `timeout_ms`.
         """
-        deadline = self._clock.now_ms() + timeout_ms
+        return self._invalidate(kind, pattern, timeout_ms, self._clock.now_ms() + timeout_ms)
+
+    async def _invalidate(
+        self, kind: FenceKind, pattern: str, timeout_ms: int, deadline: int
+    ) -> InvalidationResult:
         others = list(self._processes())
         version_timeout_ms = min(self._version_timeout_ms, max(1, timeout_ms // 3))
         versions = await asyncio.gather(
@@ -116,6 +123,8 @@ class Invalidations:
         unreachable = [node_id for node_id, version in zip(others, versions, strict=True) if version is None]
         await self._until_excluded(unreachable, deadline - timeout_ms // 10)
         fence = Fence(kind, pattern, max([self._shard.next_version(), *filter(None, versions)]))
+        if self._clock.now_ms() >= deadline:  # The fence may cover the caller's next writes.
+            raise DeadlineExceeded("the deadline passed before the invalidation could be executed")
         covered = self._covered(fence)
         # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
         if not all(map(self._ownership.configuration.has_quorum, covered)):

@@ -109,6 +109,8 @@ class PeerExchange:
                     return self._begin_forward(request)
                 case "topics":
                     self.check(request.topics.header)
+                    if request.topics.HasField("publish"):
+                        _time_left(request, request.timeout_ms)  # Refuses late messages.
                     response = _Response(topics=self._topics(request.topics))
                 case "agree" | "invalidate" | "offer" | "scan" as kind:
                     deferred = Deferred[_Response](create_task(self._async_handlers[kind](request)))

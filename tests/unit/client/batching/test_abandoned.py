@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
+from math import inf
+from typing import Any
 
 import pytest
+from google.rpc.code_pb2 import UNAVAILABLE
 
 from cacheservice.address import split_address
-from cacheservice.errors import DeadlineExceeded, Unavailable
+from cacheservice.client import Client
+from cacheservice.client.client import MAX_ON_STREAM
+from cacheservice.errors import DeadlineExceeded, Unavailable, WrongKind
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector
-from cacheservice.rpc.deadlines import clock_ms
+from cacheservice.rpc.deadlines import CLOCK_ID, clock_ms
+from cacheservice.rpc.http2.headers import CallStatus
 from cacheservice.testing import LocalCluster
 from cacheservice.testing.relay import Relay
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import peer_pb2
+from cacheservice.v1.topics_pb2 import PublishRequest
 from cacheservice.wire import EXCHANGE, from_status
 from tests.unit.client.nodes import (
     Connect,
@@ -74,8 +83,9 @@ async def test_a_write_waits_for_a_cancelled_one_of_its_key(play: Play, connect:
 
 
 @pytest.mark.parametrize("transport", ["builtin", "grpcio"])
+@pytest.mark.parametrize("flushes", [False, True])
 async def test_a_unary_write_that_was_delayed_on_its_way_is_refused(
-    stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch, transport: str
+    stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch, transport: str, flushes: bool
 ) -> None:
     cache = await connect([address_of(await started(stack, transport=transport))])
     calls, send = [], Channel._call_unary
@@ -85,7 +95,7 @@ async def test_a_unary_write_that_was_delayed_on_its_way_is_refused(
         return await send(channel, head, request, timeout)
 
     monkeypatch.setattr(Channel, "_call_unary", recorded)
-    await cache.invalidate_prefix("k")
+    await (cache.flush_all() if flushes else cache.invalidate_prefix("k"))
     await cache.set("k", b"later")
     channel, head, request, timeout = calls[-1]
     expired = re.sub(rb"(?<==)\d+", lambda deadline: b"1".zfill(len(deadline[0])), head)
@@ -117,3 +127,99 @@ async def test_an_attempt_on_a_broken_connection_does_not_undo_a_later_write(
         call.stream.send(first_attempt[14:end])
         await responses.get()
         assert await cache.get("k") == b"later"
+
+
+class DelayedCall:
+    """Holds the next unary write back, as a proxy may, even if its caller or its connection is gone."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *, disconnects: bool = False) -> None:
+        self._released = asyncio.Event()
+        self.held: list[asyncio.Task[bytes]] = []
+        send = Channel._call_unary
+
+        async def send_later(*call: Any) -> bytes:
+            await self._released.wait()
+            return await send(*call)
+
+        async def delayed(channel: Channel, head: bytes, request: bytes, timeout: float | None) -> bytes:
+            if self.held or CLOCK_ID.encode() not in head:
+                return await send(channel, head, request, timeout)
+            self.held.append(asyncio.create_task(send_later(channel, head, request, timeout)))
+            if disconnects:
+                raise CallFailed(CallStatus(UNAVAILABLE, "the connection was lost"))
+            return await asyncio.shield(self.held[0])
+
+        monkeypatch.setattr(Channel, "_call_unary", delayed)
+
+    async def deliver(self) -> None:
+        self._released.set()
+        await asyncio.gather(*self.held, return_exceptions=True)
+
+
+Call = Callable[[Client], Coroutine[Any, Any, object]]
+
+
+@pytest.mark.parametrize("disconnects", [False, True], ids=["cancelled", "disconnected"])
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (lambda cache: cache.invalidate_prefix("k"), lambda cache: cache.set("key", b"v")),
+        (lambda cache: cache.invalidate_tag("t"), lambda cache: cache.set("key", b"v", tags=["t"])),
+        (lambda cache: cache.flush_all(), lambda cache: cache.set("key", bytes(MAX_ON_STREAM + 1))),
+        (lambda cache: cache.publish("t", b"1"), lambda cache: cache.publish("t", b"2")),
+    ],
+    ids=["prefix", "tag", "flush", "publish"],
+)
+async def test_an_abandoned_call_without_a_request_id_is_not_overtaken(
+    stack: AsyncExitStack,
+    connect: Connect,
+    monkeypatch: pytest.MonkeyPatch,
+    first: Call,
+    second: Call,
+    disconnects: bool,
+) -> None:
+    cache = await connect([address_of(await started(stack, max_value_bytes=2 * MAX_ON_STREAM))], 600)
+    delayed = DelayedCall(monkeypatch, disconnects=disconnects)
+    abandoned = asyncio.create_task(first(cache))
+    await until(lambda: delayed.held)
+    if not disconnects:
+        abandoned.cancel()
+    await asyncio.gather(abandoned, return_exceptions=True)
+    later = asyncio.create_task(second(cache))
+    for _ in range(20):
+        await cache.publish("other", b"")
+        assert await cache.get("key") is None
+    assert not later.done()
+    await delayed.deliver()
+    if disconnects:
+        cache._router().abandoned.expire(inf)
+    await later
+
+
+async def test_a_unary_write_is_revoked_whatever_error_its_retry_got(
+    stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size = 2 * MAX_ON_STREAM
+    cache = await connect([address_of(await started(stack, max_value_bytes=size, max_collection_bytes=size))])
+    await cache.set("k", b"no hash")
+    delayed = DelayedCall(monkeypatch, disconnects=True)
+    with pytest.raises(WrongKind):
+        await cache.hash("k").set({"field": bytes(MAX_ON_STREAM)})
+    await cache.delete("k")
+    await delayed.deliver()
+    assert not await cache.delete("k")
+
+
+async def test_a_forwarded_message_that_was_delayed_on_its_way_is_refused(stack: AsyncExitStack) -> None:
+    address = address_of(await started(stack, cluster_id="c"))
+    responses = asyncio.Queue[bytes]()
+    call = await node_connector(1 << 20, None).open_pipeline(
+        address, "/cacheservice.v1.PeerService/Exchange", responses.put_nowait, lambda: None, 20
+    )
+    stack.push_async_callback(call.close)
+    request = peer_pb2.PeerServiceExchangeRequest(timeout_ms=60_000, deadline_ms=1)
+    request.topics.header.CopyFrom(peer_pb2.PeerHeader(cluster_id="c", from_node="n2", to_node="n1"))
+    request.topics.publish.messages.append(PublishRequest(topic="t"))
+    call.stream.send(request.SerializeToString())
+    response = peer_pb2.PeerServiceExchangeResponse.FromString(await responses.get())
+    assert isinstance(from_status(response.error), DeadlineExceeded)

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.pubsub import primary as owner
 from cacheservice.node.pubsub.backlog import MessagePosition
 from cacheservice.node.pubsub.topics import Topics
@@ -87,5 +88,16 @@ def test_background_work_that_failed_begins_anew() -> None:
             told = subscriber.queue.take(1 << 20)
             assert [each.value or each.lost for each in told] == [None, b"1", 1, b"3"]
             running.cancel()
+
+    on_one_node(work)
+
+
+def test_a_message_that_stalls_past_its_deadline_is_not_published() -> None:
+    async def work(topics: Topics) -> None:
+        stalled = topics.publish("a", b"", 1_000)
+        await asyncio.sleep(1.1)
+        with pytest.raises(DeadlineExceeded):
+            await stalled
+        assert topics.primary.published == 0
 
     on_one_node(work)

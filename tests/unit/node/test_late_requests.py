@@ -1,0 +1,50 @@
+"""A request must not take effect after its deadline, or after a node has reported its failure."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from cacheservice.errors import CacheServiceError, DeadlineExceeded
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Set
+from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.tasks import resolve
+from tests.unit.node.cluster import Cluster, key_owned_by
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("path", ["single", "batch", "columns"])
+async def test_a_write_fails_only_after_its_forwarded_attempt_has_expired(
+    monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    cluster = await Cluster(forward_timeout_ms=20_000).start()
+    coordinator, key = cluster.nodes["n1"].coordinator, key_owned_by("n2", "n3")
+    expiries: list[int] = []
+
+    async def disconnect(node_id: str, *_: Any, timeout_ms: int, **__: Any) -> None:
+        monkeypatch.undo()
+        cluster.cut_off.add("n1")
+        expiries.append(cluster.clock.now_ms() + timeout_ms)
+        raise PeerUnreachable(node_id, "the connection was lost", maybe_executed=True)
+
+    monkeypatch.setattr(coordinator._transport, "write" if path == "columns" else "forward", disconnect)
+    if path == "columns":
+        assert (await resolve(coordinator.set_many([(key, b"v", 0, 0)], 60_000, [1]))).errors
+    else:
+        write = Set(key, b"v")
+        write.request_id = 1
+        results = await resolve(coordinator.execute([write] * (1 if path == "single" else 2), 60_000))
+        assert isinstance(results[0], CacheServiceError)
+    assert cluster.clock.now_ms() >= expiries[0]
+
+
+async def test_an_invalidation_that_stalls_past_its_deadline_removes_nothing(cluster: Cluster) -> None:
+    stalled = cluster.nodes["n1"].invalidations.invalidate(FenceKind.PREFIX, "k", 1_000)
+    await asyncio.sleep(1.1)
+    await cluster.write("n2", "k", b"later")
+    with pytest.raises(DeadlineExceeded):
+        await stalled
+    assert await cluster.values("n2", ["k"]) == [b"later"]
