@@ -67,7 +67,10 @@ async def test_an_address_where_nobody_listens_does_not_use_up_the_repetition(
         assert balancer.cuts == 0
 
 
-async def test_an_increment_is_retried_through_any_number_of_cuts(balancer: Relay, connect: Connect) -> None:
+async def test_an_increment_is_retried_through_any_number_of_cuts(
+    balancer: Relay, connect: Connect, steady_time: SteadyTime
+) -> None:
+    steady_time.advance(1)  # A node refuses retries whose first attempt may precede its own start.
     cache = await connect(f"127.0.0.1:{balancer.port}", routing="proxy")
     balancer.cuts = 3
     assert await cache.incr(NAME) == 1
