@@ -1,4 +1,4 @@
-"""Keeps a node without data from founding a second cluster while the first is out of reach."""
+"""Keeps a starting node from serving apart from a cluster that is out of reach."""
 
 from __future__ import annotations
 
@@ -17,9 +17,8 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
 
     Raises UnusableFiles if no cluster is running, and data_dir has journaled entries that no node restores.
     """
-    if node.agreement.vote.accepted.term:
-        return ""
-    if node.shard.namespaces.guarantees == {Guarantee.VOLATILE} and not await _unused_folders(settings):
+    is_volatile = node.shard.namespaces.guarantees == {Guarantee.VOLATILE}
+    if node.agreement.vote.accepted.term or (is_volatile and not await _unused_folders(settings)):
         return await _reason_to_suspect_partition(node, gossip)
     members = {member.node_id for member in gossip.members if member.is_reachable}
     statuses = await node.agreement.statuses(members)
@@ -48,7 +47,7 @@ async def _reason_to_suspect_partition(node: Node, gossip: Gossip) -> str:
         return ""
     return (
         f"most seeds do not respond, and may be serving behind a network partition: {format_list(silent)}. "
-        "Start these machines; to found a new cluster without them, remove them from seeds"
+        "Start these machines; if they are gone for good, remove them from seeds"
     )
 
 

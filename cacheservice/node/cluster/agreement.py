@@ -481,7 +481,7 @@ class Agreement:
             draft, current = successor(survey, participants, ballot), self._ownership.configuration
             if draft is None:
                 self.has_quorum = False
-                self._was_suspended |= not self._ownership.is_serving()
+                self._was_suspended |= self._place() is not None and not self._ownership.is_serving()
                 self._notify()
                 return False
             is_in_force = all(self._is_in_term(each, survey.statuses[each]) for each in participants)

@@ -284,7 +284,8 @@ class _Succession:
         continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
         if guarantee is Guarantee.VOLATILE:
             # A silent majority may be serving, and would never hear of these nodes' writes if they stopped.
-            if silent > len(self._present) and not (continues or self._is_cold):
+            # Restarted nodes know no addresses, and have applied this rule to their seeds instead.
+            if silent > len(self._present) and self._running and not continues:
                 return _Quorum.NONE
             rivals = len(absent & self._survey.alive)
             if votes > rivals or not rivals:

@@ -14,6 +14,7 @@ from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches
+from cacheservice.node.rebalancing.transfer import TIMEOUT_MS
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard.namespaces import Guarantee
@@ -21,8 +22,6 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, pack
 
 _log = logging.getLogger(__name__)
-
-TIMEOUT_MS = 2_000
 
 
 class HintedHandoff:
@@ -220,7 +219,7 @@ class Reconciliation:
                 shard.block_restore(key)
                 if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
                     shard.leases.settle(key, shard.next_version())
-                    changes.append(shard.state_of(key))
+                changes.append(shard.state_of(key))  # A replica may have an entry that was evicted here.
                 continue
             now, written = self._clock.now_ms(), offer.version
             if guarantee is Guarantee.VOLATILE:  # The other side's clock may be ahead of this side's fences.

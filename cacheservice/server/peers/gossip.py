@@ -171,14 +171,16 @@ class Gossip:
         return self._seeds.missing(reached)
 
     async def seeds_cut_off(self) -> list[str]:
-        """Returns the seeds' addresses that neither respond nor refuse, if they outnumber the members."""
-        reached = {member.address for member in self._core.members if member.is_reachable}
-        asked = [address for address in self._seeds.addresses if address not in reached][:_MAX_SENDS]
-        if len(asked) <= len(reached):
+        """Returns the seeds that neither respond nor refuse, if they outnumber the reachable machines."""
+        members = [member for member in self._core.members if member.is_reachable]
+        machines = len({member.failure_domain or member.node_id for member in members})
+        missing = self._seeds.missing({member.address for member in members})
+        asked = [address for address in missing if address in self._seeds.addresses][:_MAX_SENDS]
+        if len(asked) <= machines:
             return []
         found = await asyncio.gather(*map(self._node_id_at, asked))
         silent = [address for address, node_id in zip(asked, found, strict=True) if node_id is None]
-        return silent if len(silent) > len(reached) else []
+        return silent if len(silent) > machines else []
 
     async def _node_id_at(self, seed: str) -> str | None:
         """Returns the id of this cluster's node at an address; empty if there is none, None if unknown."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -43,6 +44,21 @@ async def test_empty_nodes_wait_for_a_silent_seed(
     two, _ = await joining(stack, node_id="n2", seeds=[NOBODY, address_of(one)], **settings)
     assert f"waits for {NOBODY}," in await refused(one)
     assert "remove them from seeds" in await refused(two)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_data", [False, True])
+async def test_a_node_serves_alone_only_once_silent_seeds_have_closed_their_ports(
+    stack: AsyncExitStack, tmp_path: Path, has_data: bool
+) -> None:
+    if has_data:
+        async with LocalCluster(data_dir=tmp_path):
+            pass
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
+        seeds = [f"127.0.0.1:{each.getsockname()[1]}" for each in (one, two)]
+        server, _ = await joining(stack, node_id="n1", seeds=seeds, data_dir=tmp_path)
+        assert "behind a network partition" in await refused(server)
+    await until(server._node.ownership.is_serving)
 
 
 async def test_a_seed_may_respond_at_another_address_than_it_advertises(stack: AsyncExitStack) -> None:

@@ -94,3 +94,15 @@ async def test_no_replaced_value_returns_if_the_losing_half_wrote_too_many_keys(
     await change_all_but_the_last(cluster, "n2")
     await cluster.heal()
     assert b"old" not in await cluster.values("n4", KEYS[:-1])
+
+
+async def test_an_offer_replaces_a_replica_whose_primary_has_evicted_the_entry(cluster: Cluster) -> None:
+    await partition(cluster)
+    await cluster.write("n2", KEYS[0], b"new")
+    cluster.nodes["n3"].shard.store.drop(KEYS[0])
+    assert "n1" in cluster.holders(KEYS[0])
+    cluster.cut_off.clear()
+    cluster.gossip()
+    await cluster.until(lambda: cluster.nodes["n2"].replicator.forked.times.keys().isdisjoint(KEYS))
+    cluster.crash("n3")
+    assert await cluster.values("n1", KEYS[:1]) == [None]
