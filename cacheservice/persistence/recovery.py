@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.membership import Member, Phase
-from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.configuration import INCOMPLETE, Configuration
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.node import Node
@@ -60,8 +60,6 @@ LOADING_WAIT_MS = 120_000
 STRAGGLER_WAIT_MS = 5_000
 """Time that a starting node waits even for nodes that it can do without: their snapshots may be later."""
 POLL_SECONDS = 0.1
-INCOMPLETE = 1
-"""`Status.restored` of a node that lacks some of its files' entries. Others report `Manifest.version`."""
 BACKGROUND_STEP_ROWS = 128
 """Number of entries that a background restore stores per event loop iteration, in about a millisecond."""
 MAX_BACKGROUND_MS = TOMBSTONE_MS // 2

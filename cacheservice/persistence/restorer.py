@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from cacheservice.clock import Clock, uptime
 from cacheservice.membership import Member
-from cacheservice.node.cluster.configuration import FINAL
+from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.transfer import prefetched
 from cacheservice.persistence.blocks import (
@@ -32,7 +32,6 @@ from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, UnusableFiles, format_list, reason_of, startup_error
 from cacheservice.persistence.format import InvalidFile, JournalReader, SnapshotReader
 from cacheservice.persistence.recovery import (
-    INCOMPLETE,
     BackgroundRestore,
     Recovery,
     Stage,

@@ -13,6 +13,7 @@ from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.marks import in_simulation
+from tests.simulation.test_partitions import heal, isolate
 from tests.simulation.virtual_time import VirtualTimeLoop, run
 from tests.simulation.world import SimNode, World
 
@@ -459,5 +460,22 @@ def test_snapshots_without_a_vote_are_restored_on_all_nodes(pause: float) -> Non
         await world.until_whole(30)
         assert await read(world.nodes["n1"]) == [b"v"] * len(KEYS)
         assert sum(len(node.node.shard.store) for node in world.nodes.values()) == 2 * len(KEYS)
+
+    simulate(0, 3, story)
+
+
+def test_snapshots_do_not_count_if_a_node_has_kept_running_behind_a_partition() -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS, b"old")
+        await snapshot_all(world)
+        await write(world, KEYS, b"new")
+        for name in ("n2", "n3"):
+            world.crash(name)
+            world.start(name)
+        isolate(world, "n1")
+        await asyncio.sleep(30)
+        assert b"old" in await read(world.nodes["n2"])
+        await heal(world)
+        assert b"old" not in await read(world.nodes["n2"])
 
     simulate(0, 3, story)

@@ -19,6 +19,8 @@ MIN_STRICT_COPIES = 3
 MAX_STRICT_COPIES = 5
 SEPARATELY_FOUNDED = 1
 """The result of `Placement.diverged_at` for two clusters that have no common history."""
+INCOMPLETE = 1
+"""`Status.restored` for files that lack entries, or that the cluster has gone on without."""
 FINAL = 1 << 60
 """`Status.restored` for a snapshot that was taken after the cluster's last write."""
 MAX_FORKS = 64

@@ -21,6 +21,7 @@ from enum import IntEnum
 from cacheservice.clock import LOGICAL_BITS
 from cacheservice.node.cluster.configuration import (
     FINAL,
+    INCOMPLETE,
     MAX_FORKS,
     MIN_STRICT_COPIES,
     SEPARATELY_FOUNDED,
@@ -179,7 +180,8 @@ class _Succession:
         live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
         diverged = {node_id for node_id, status in self._present.items() if _has_diverged(status, live)}
         is_outdated = self._may_have_missed_terms(last.volatile) or any(
-            _has_unlisted_writes(node_id, status, last.volatile) for node_id, status in self._present.items()
+            _has_unlisted_writes(node_id, status, last.volatile) or self._outlived_snapshots(node_id)
+            for node_id, status in self._present.items()
         )
         unbroken = set() if is_outdated else self._running - diverged
         seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
@@ -317,12 +319,28 @@ class _Succession:
 
     def _may_have_missed_terms(self, placed: Placement) -> bool:
         """Whether the participants were suspended while other members, now gone, may have written."""
-        attending = self._attending(placed.voters[-1])
+        statuses = self._survey.statuses  # A node that is still starting reports its saved vote, too.
+        attending = {
+            each for each, disk in placed.voters[-1] if each in statuses and statuses[each].disk == disk
+        }
         return (
             2 * len(attending) <= len(placed.voters[-1])
             and not placed.members <= attending
             and bool(self._running)
             and all(self._present[node_id].was_suspended for node_id in self._running)
+        )
+
+    def _outlived_snapshots(self, node_id: str) -> bool:
+        """Whether a returning node kept running while the others crashed and restored snapshots."""
+        status = self._present[node_id]
+        known = status.vote.accepted
+        if node_id in self._running or status.is_leaving or not known.joined(node_id, status.process):
+            return False
+        return known.volatile.forks[0] == self._last.volatile.forks[0] and any(
+            INCOMPLETE < self._present[each].restored < FINAL
+            and self._last.seats[each].joined > known.volatile.majority_term
+            and (each not in known.seats or known.seats[each].process not in (0, self._present[each].process))
+            for each in self._running
         )
 
     def _seats(self, unbroken: set[str]) -> dict[str, Seat]:

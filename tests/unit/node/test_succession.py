@@ -167,6 +167,16 @@ def test_volatile_entries_are_dropped_if_the_losing_half_cannot_list_its_writes(
     assert bool(nodes.elect("abc").volatile.disks) == (event == "none")
 
 
+def test_the_vote_of_a_starting_node_shows_that_a_survivor_has_missed_no_term() -> None:
+    nodes = Nodes("abc")
+    nodes.update("a", was_suspended=True)
+    nodes.update("b", process=1, place=None)
+    survey = Survey({name: nodes.statuses[name] for name in "ab"}, stopped=frozenset("b"))
+    draft = successor(survey, frozenset("a"), 9)
+    assert draft is not None
+    assert "a" in draft.volatile.disks
+
+
 def test_a_survivor_that_was_suspended_distrusts_its_entries() -> None:
     nodes = Nodes("ab")
     nodes.update("a", was_suspended=True)

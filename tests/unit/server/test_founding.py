@@ -49,8 +49,9 @@ async def test_empty_nodes_wait_for_a_silent_seed(
 @pytest.mark.slow
 @pytest.mark.parametrize("has_data", [False, True])
 async def test_a_node_serves_alone_only_once_silent_seeds_have_closed_their_ports(
-    stack: AsyncExitStack, tmp_path: Path, has_data: bool
+    stack: AsyncExitStack, tmp_path: Path, has_data: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("cacheservice.server.peers.gossip._SEND_TIMEOUT_SECONDS", 0.5)
     if has_data:
         async with LocalCluster(data_dir=tmp_path):
             pass
