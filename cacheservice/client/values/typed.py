@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass
-from datetime import datetime
+from datetime import date, datetime
+from decimal import Decimal
 from functools import lru_cache
 from hashlib import sha256
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Any, Generic, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Generic, Literal, Union, get_args, get_origin
+from uuid import UUID
 
-from typing_extensions import is_typeddict
+from typing_extensions import get_type_hints, is_typeddict
 
 from cacheservice.client.values.codecs import Codec, Decoded, JsonCodec, MsgspecCodec
 
@@ -21,6 +23,9 @@ if TYPE_CHECKING:
 
 MAX_CACHED_CODECS = 1_000
 """Number of types whose codecs are kept. Building one takes about a millisecond."""
+
+_JSON_SCALARS = (str, int, float, bool, NoneType)
+_SCALARS = frozenset({*_JSON_SCALARS, bytes, date, datetime, Decimal, UUID})
 
 
 class PydanticCodec(Generic[Decoded]):
@@ -115,29 +120,46 @@ def _fingerprint(kind: Any) -> str:
 
 
 def _check_unchanged(written: Any, read: Any, path: str) -> None:
-    """Raises ValueError, naming the first field that differs, unless the two values have the same content."""
-    if written == read:
-        return
-    if isinstance(written, datetime) and isinstance(read, datetime):
-        # In the hour that repeats when daylight saving time ends, == is false across time zones (PEP 495).
-        if written.isoformat() == read.isoformat():
-            return
-    elif type(written) is not type(read) and {type(written), type(read)} != {list, tuple}:
-        raise ValueError(f"{path} is {type(written).__name__}, but would be read as {type(read).__name__}")
+    """Raises ValueError, naming the first field that differs, unless the two values have the same content.
+
+    Containers are compared field by field, because a class's `==` may compare only an id.
+    """
+    if _class_of(written) is not _class_of(read) and {type(written), type(read)} != {list, tuple}:
+        is_record = _is_model(type(written)) or is_dataclass(written)
+        if is_record or written != read:
+            raise ValueError(
+                f"{path} is {type(written).__name__}, but would be read as {type(read).__name__}"
+            )
     before, after = _parts(written), _parts(read)
+    # In the hour that repeats when daylight saving time ends, == is false across time zones (PEP 495).
+    if before is None and (
+        written == read or (isinstance(written, datetime) and written.isoformat() == read.isoformat())
+    ):
+        return
     if before is None or after is None or before.keys() != after.keys():
         raise ValueError(f"{path} would be changed by storing it as JSON")
     for name, part in before.items():
-        _check_unchanged(part, after[name], f"{path}.{name}")
+        if type(part) not in _SCALARS or part != after[name]:
+            _check_unchanged(part, after[name], f"{path}.{'*' if name is part else name}")
+
+
+def _is_model(kind: type) -> bool:
+    return "__pydantic_generic_metadata__" in vars(kind)
+
+
+def _class_of(value: Any) -> Any:
+    """Returns the value's class; `Page` for an instance of the generic model `Page[User]`."""
+    kind = type(value)
+    return (_is_model(kind) and kind.__pydantic_generic_metadata__["origin"]) or kind
 
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:
     """Returns the fields or items of a value, or None if it is not a container."""
-    from pydantic import BaseModel
-
-    if isinstance(value, BaseModel):
-        declared = {name: vars(value).get(name) for name in type(value).model_fields}
-        return declared | (value.model_extra or {}) | (value.__pydantic_private__ or {})
+    if _is_model(type(value)):
+        declared: dict[str, Any] = {name: vars(value).get(name) for name in type(value).model_fields}
+        return {**declared, **(value.model_extra or {}), **(value.__pydantic_private__ or {})}
+    if isinstance(value, set | frozenset):
+        return {member: member for member in value}
     if is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in fields(value)}
     if isinstance(value, list | tuple):
@@ -200,11 +222,18 @@ def _without_none(kind: Any) -> Any:
     return Union[tuple(part for part in get_args(kind) if part is not NoneType)]  # noqa: UP007
 
 
-def _is_json(kind: Any) -> bool:
-    """Whether `json.loads` returns values of this type."""
+def _is_json(kind: Any, enclosing: tuple[Any, ...] = ()) -> bool:
+    """Whether `json.loads` returns values of this type. `enclosing` has the TypedDicts that contain it."""
     origin, parts = get_origin(kind) or kind, get_args(kind)
     if origin in (dict, Mapping):
-        return not parts or (parts[0] in (str, Any) and _is_json(parts[1]))
+        return not parts or (parts[0] in (str, Any) and _is_json(parts[1], enclosing))
     if origin in (list, Sequence, Union, UnionType):
-        return all(map(_is_json, parts))
-    return kind in (str, int, float, bool, NoneType, Any, object) or is_typeddict(kind)
+        return all(_is_json(part, enclosing) for part in parts)
+    if origin is Literal:
+        return all(type(part) in _JSON_SCALARS for part in parts)
+    if is_typeddict(kind) and kind not in enclosing:
+        try:
+            return all(_is_json(part, (*enclosing, kind)) for part in get_type_hints(kind).values())
+        except NameError:
+            return False
+    return kind in (*_JSON_SCALARS, Any, object, *enclosing)

@@ -68,6 +68,26 @@ class Order(BaseModel, extra="forbid", strict=True):
         return f"#{self.order_id}"
 
 
+class Account(BaseModel):
+    id: int = 1
+    token: str = Field(default="", exclude=True)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Account) and self.id == other.id
+
+    def __hash__(self) -> int:
+        return self.id
+
+
+class Admin(Account):
+    pass
+
+
+@dataclass
+class Job:
+    payload: Any = field(compare=False)
+
+
 def model(**fields: Any) -> Any:
     return create_model("User", **fields)
 
@@ -95,6 +115,11 @@ def test_values_come_back_unchanged(kind: Any, value: Any, check_schema: bool) -
     assert (read, type(read)) == (value, type(value))
 
 
+def test_a_generic_model_may_be_created_without_its_parameter() -> None:
+    codec = PydanticCodec(Box[int])
+    assert codec.decode(codec.encode(Box(item=1))).item == 1
+
+
 def test_values_with_the_same_content_need_not_compare_equal() -> None:
     event: Any = make_dataclass("Event", [("times", Sequence[datetime])], eq=False)
     repeated = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
@@ -108,6 +133,10 @@ def test_values_with_the_same_content_need_not_compare_equal() -> None:
         (Box[SecretStr], Box[SecretStr](item=SecretStr("hunter2")), "value.item would be changed"),
         (Order, Order(orderId=1, token="hunter2"), "value.token would be changed"),
         (list[Tree], [Oak(b"")], "value.0 is Oak, but would be read as Tree"),
+        (Account, Account(token="hunter2"), "value.token would be changed"),
+        (set[Account], {Account(token="hunter2")}, "token would be changed"),
+        (Account, Admin(), "value is Admin"),
+        (list[Job], [Job(date(2030, 1, 2))], "value.0.payload is date"),
         (Tree, {"data": b""}, "value is dict"),
         (dict[str, Any], {"day": date(2030, 1, 2)}, "value.day is date"),
         (float | None, float("nan"), "value is float"),

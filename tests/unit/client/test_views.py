@@ -7,10 +7,11 @@ import pickle
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, NotRequired
 
 import pytest
 from pydantic import BaseModel
+from typing_extensions import TypedDict
 
 from cacheservice import Client, JsonCodec, MsgspecCodec, NearCache, PickleCodec, SyncClient, TopicMessage
 from cacheservice.errors import InvalidArgument, Unavailable
@@ -25,6 +26,15 @@ if TYPE_CHECKING:
 class User:
     name: str
     seen: datetime | None = None
+
+
+class Team(TypedDict):
+    names: dict[int, str]
+
+
+class Menu(TypedDict):
+    kind: Literal["link"]
+    children: NotRequired[list[Menu]]
 
 
 class Pet(BaseModel):
@@ -213,6 +223,21 @@ def test_cached_keeps_a_codec_that_the_application_chose(blocking: SyncClient) -
     blocking.with_codec(Padded()).cached("b")(as_tuple)()
     blocking.cached("c", codec=JsonCodec())(as_tuple)()
     assert blocking.get_many([*"abc"]) == {"a": b"[1]", "b": b" [1]", "c": b"[1]"}
+
+
+def test_a_typed_dict_is_plain_json_only_if_its_fields_are(blocking: SyncClient) -> None:
+    cache = blocking.with_codec(JsonCodec())
+
+    @cache.cached("team")
+    def team() -> Team:
+        return {"names": {1: "Ada"}}
+
+    @cache.cached("menu")
+    def menu() -> Menu:
+        return {"kind": "link"}
+
+    assert team() == team() == {"names": {1: "Ada"}}
+    assert menu() == cache.get("menu") == {"kind": "link"}
 
 
 def test_a_return_type_may_be_defined_later(blocking: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
