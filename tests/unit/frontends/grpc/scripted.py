@@ -26,11 +26,11 @@ DEFAULT_TIMEOUT_MS = 30_000
 
 
 def cache_methods(owners: object, admission: Admission) -> dict[str, Method]:
-    """Returns the methods by path. `owners` replaces `execute` or `get_many` of the node's Forwarder."""
+    """Returns the methods by path. `owners` replaces `execute_within` or `get_many` of the Forwarder."""
     clock = ManualClock()
     shard = Shard("n1", Store(1 << 16), clock, Namespaces(), Random(1))
     node = Node(NodeConfig("n1"), shard, clock, NoTransport(), ClusterView(Ring(())))
-    for name in ("execute", "get_many"):
+    for name in ("execute_within", "get_many"):
         setattr(node.forwarder, name, getattr(owners, name, None))
     unused: Any = None
     gateway = Gateway(node, Access(None), admission, unused, unused, unused, DEFAULT_TIMEOUT_MS)

@@ -12,6 +12,7 @@ import pytest
 
 from cacheservice.errors import InvalidArgument, NotACounter, Overloaded
 from cacheservice.limits import MAX_COMBINED
+from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.operations import (
     Get,
     GetOutcome,
@@ -177,8 +178,8 @@ class Played:
         self.let_go = asyncio.Event()
         self._is_slow = slow
 
-    async def execute(self, items: Sequence[Operation], timeout_ms: int, **_: object) -> list[Result]:
-        self.timeouts_ms.append(timeout_ms)
+    async def execute_within(self, budget: RequestBudget, items: Sequence[Operation]) -> list[Result]:
+        self.timeouts_ms.append(budget.deadline - budget.clock.now_ms())
         found = GetResult(GetOutcome.HIT, bytes(2 * MiB))
         answers: list[Result] = [found if isinstance(item, Get) else IncrementResult(1, 1) for item in items]
         return await self._later(answers) if self._is_slow else answers

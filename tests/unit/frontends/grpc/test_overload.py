@@ -32,7 +32,7 @@ class SlowNode:
         self.started = asyncio.Semaphore(0)
         self.let_go = asyncio.Event()
 
-    async def execute(self, operations: Sequence[Operation], **_: Any) -> list[Result]:
+    async def execute_within(self, _: object, operations: Sequence[Operation]) -> list[Result]:
         self.started.release()
         await self.let_go.wait()
         return [GetResult(GetOutcome.MISS)] * len(operations)
@@ -100,7 +100,7 @@ async def test_a_client_that_hangs_up_frees_its_place(metadata: Any) -> None:
 
 async def test_a_defect_is_told_without_its_traceback(caplog: pytest.LogCaptureFixture) -> None:
     class BrokenNode(SlowNode):
-        async def execute(self, operations: Sequence[Operation], **_: Any) -> list[Result]:
+        async def execute_within(self, _: object, operations: Sequence[Operation]) -> list[Result]:
             raise ZeroDivisionError("secret")
 
     async with serving(BrokenNode(), admission(1)) as cache:
