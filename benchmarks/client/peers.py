@@ -131,14 +131,6 @@ STAGES = (
             Row(
                 "get, 32 threads", "threads", 32, "cacheservice-sync", {"redis-py-sync": 2.0, "pymemcache": 0}
             ),
-            Row(
-                "get, 1 thread",
-                "threads",
-                1,
-                "cacheservice-sync",
-                {"redis-py-sync": 0, "pymemcache": 0},
-                latency_goals={"redis-py-sync": 2.5},
-            ),
         ),
     ),
 )

@@ -6,7 +6,7 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -46,6 +46,26 @@ def redis(
         ]
         with running(command, f"127.0.0.1:{port}"):
             yield f"127.0.0.1:{port}"
+
+
+@contextmanager
+def redis_replica(primary: str) -> Iterator[str]:
+    """Runs a replica of the Redis at `primary`, and yields its address once it is in sync."""
+    _ask_redis(primary, "config", "set", "repl-diskless-sync-delay", "0")
+    with redis(options=("--replicaof", *primary.split(":"))) as address:
+        _wait(lambda: "master_link_status:up" in _ask_redis(address, "info", "replication"), address)
+        yield address
+
+
+def redis_process(address: str) -> int:
+    """Returns the process id of the Redis at `address`."""
+    return int(_ask_redis(address, "info", "server").partition("process_id:")[2].split()[0])
+
+
+def cpu_seconds(processes: Iterable[int]) -> float:
+    """Returns the CPU time that these processes have used. Linux only."""
+    # The clock ids of clock_getcpuclockid(3), which Python lacks. /proc counts only in steps of 10 ms.
+    return sum(time.clock_gettime(~process << 3 | 2) for process in processes)
 
 
 @contextmanager
@@ -132,9 +152,12 @@ def _accepts_connections(address: str) -> bool:
 
 
 def _is_formed(address: str) -> bool:
-    port = address.rpartition(":")[2]
-    command = [program("redis-cli"), "-p", port, "cluster", "info"]
-    return b"cluster_state:ok" in subprocess.run(command, check=True, capture_output=True).stdout
+    return "cluster_state:ok" in _ask_redis(address, "cluster", "info")
+
+
+def _ask_redis(address: str, *words: str) -> str:
+    command = [program("redis-cli"), "-p", address.rpartition(":")[2], *words]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
 def _run(*command: str) -> None:
