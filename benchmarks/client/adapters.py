@@ -1,109 +1,120 @@
-"""What Django's cache gets from us, beside its own Redis backend: operations a second of one process.
+"""Our cache backend for Django, beside Django's own backend for Redis.
 
-    python -m benchmarks adapters [--threads 1 32] [--rounds 7] [--nodes 1]
+    python -m benchmarks adapters [--threads 1 32] [--only get session] [--nodes 1]
 
-Both servers run on this machine all the time, and the backends take turns, a second each. Reads hit. Values
-are small dictionaries, which both backends pickle. get_many reads 20 keys.
+Prints tables like those of `operations`. Values are small dictionaries, which both backends pickle. Reads
+hit, get_many reads 20 keys, and add finds its key absent. A session is loaded, changed and saved.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
+import functools
+import gc
 import sys
-import threading
-import time
-from collections.abc import Callable
-from statistics import median
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from django.conf import settings
+from django.contrib.sessions.backends.cache import KEY_PREFIX, SessionStore
 from django.core.cache import caches
 
-from benchmarks.harness import servers
-from benchmarks.harness.steady_load import print_table
+from benchmarks.client.builds import cluster
+from benchmarks.harness import servers, turns
+from benchmarks.harness.go import ROOT
+from benchmarks.harness.turns import Call, System
 from benchmarks.harness.unavailable import BenchmarkImpossible
 
-KEYS = [f"user:{number}" for number in range(1_000)]
 VALUE = {"id": 7, "name": "Ada Lovelace", "email": "ada@example.com", "groups": ["staff", "editors"]}
-AT_A_TIME = 20
-SECONDS = 1.0
-BACKENDS = ("cacheservice", "redis")
-
-Operation = Callable[[Any, int], object]
+MANY = 20
 
 
-def get(cache: Any, turn: int) -> object:
-    return cache.get(KEYS[turn % len(KEYS)])
+class Operation(NamedTuple):
+    prepare: Call
+    call: Call
+    """Returns whether it has done its work."""
+    is_repeatable: bool = True
 
 
-def get_many(cache: Any, turn: int) -> object:
-    first = turn * AT_A_TIME % len(KEYS)
-    return cache.get_many(KEYS[first : first + AT_A_TIME])
+@functools.cache
+def many(key: str) -> dict[str, object]:
+    return {f"{key}:{number}": VALUE for number in range(MANY)}
 
 
-OPERATIONS: dict[str, Operation] = {"get": get, "get_many": get_many}
+def write(cache: Any, key: str) -> bool:
+    cache.set(key, VALUE)  # Both backends are set up to raise their errors.
+    return True
 
 
-def per_second(backend: str, operation: Operation, threads: int) -> float:
-    """Operations a second of all threads together. Each has Django's backend for its thread."""
-    counts = [0] * threads
-    started = threading.Barrier(threads + 1)
-
-    def work(number: int) -> None:
-        cache = caches[backend]
-        operation(cache, number)
-        started.wait()
-        turn = number
-        until = time.perf_counter() + SECONDS
-        while time.perf_counter() < until:
-            assert operation(cache, turn)
-            turn += 1
-        counts[number] = turn - number
-
-    workers = [threading.Thread(target=work, args=(number,)) for number in range(threads)]
-    for worker in workers:
-        worker.start()
-    started.wait()
-    began = time.perf_counter()
-    for worker in workers:
-        worker.join()
-    return sum(counts) / (time.perf_counter() - began)
+def visit(cache: Any, key: str) -> bool:
+    session: Any = SessionStore(key)
+    session._cache = cache  # Django's settings can name only one cache for sessions.
+    session["visits"] = session.get("visits", 0) + 1
+    session.save()
+    return "name" in session
 
 
-def compare(threads: list[int], rounds: int) -> None:
-    for backend in BACKENDS:
-        caches[backend].set_many(dict.fromkeys(KEYS, VALUE), 3_600)
-    table = {}
-    for count in threads:
-        for name, operation in OPERATIONS.items():
-            found: dict[str, list[float]] = {backend: [] for backend in BACKENDS}
-            for number in range(rounds):
-                for backend in BACKENDS if number % 2 else reversed(BACKENDS):
-                    found[backend].append(per_second(backend, operation, count))
-            ratios = [ours / theirs for ours, theirs in zip(*found.values(), strict=True)]
-            table[f"{name}, {count} threads"] = {
-                **{f"{backend}, a second": f"{median(rates):,.0f}" for backend, rates in found.items()},
-                "ratio": f"{median(ratios):.2f}",
-                "in all rounds": f"{min(ratios):.2f} to {max(ratios):.2f}",
-            }
-    print_table(table)
+OPERATIONS = {
+    "get": Operation(write, lambda cache, key: cache.get(key) == VALUE),
+    "set": Operation(write, write),
+    "add": Operation(
+        lambda cache, key: cache.delete(key), lambda cache, key: cache.add(key, VALUE), is_repeatable=False
+    ),
+    "incr": Operation(lambda cache, key: cache.set(key, 1), lambda cache, key: cache.incr(key) > 1),
+    "get_many": Operation(
+        lambda cache, key: cache.set_many(many(key)),
+        lambda cache, key: len(cache.get_many(many(key))) == MANY,
+    ),
+    "session": Operation(lambda cache, key: write(cache, KEY_PREFIX + key), visit),
+}
+
+
+def system(operation: Operation, threads: int, cache: Any, processes: Sequence[int]) -> System:
+    async def prepare(keys: Sequence[str]) -> None:
+        for key in keys:
+            operation.prepare(cache, key)
+
+    return System(turns.threads(threads, operation.call, cache), prepare, bool, processes)
+
+
+async def compare(processes: Mapping[str, Sequence[int]], options: argparse.Namespace) -> None:
+    """`processes` has the process ids of the servers, by the alias of their cache."""
+    for threads in options.threads:
+        turns.print_header(f"Django, threads: {threads}", "operation", *turns.COLUMNS)
+        for name in options.only:
+            operation = OPERATIONS[name]
+            systems = [system(operation, threads, caches[alias], ids) for alias, ids in processes.items()]
+            seen = await turns.take_turns(
+                systems, options.rounds, options.seconds, is_repeatable=operation.is_repeatable
+            )
+            turns.print_row(name, *turns.cells(*seen))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--threads", type=int, nargs="+", default=[1, 32])
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--only", nargs="+", choices=OPERATIONS, default=list(OPERATIONS))
     parser.add_argument("--nodes", type=int, default=1)
-    chosen = parser.parse_args()
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--seconds", type=float, default=0.25, help="of each turn")
+    options = parser.parse_args()
     try:
-        with servers.cacheservice(chosen.nodes) as addresses, servers.redis() as redis:
-            ours = {"BACKEND": "cacheservice.contrib.django.CacheServiceCache", "LOCATION": addresses}
+        with cluster(ROOT, options.nodes) as nodes, servers.redis() as redis:
+            ours = {
+                "BACKEND": "cacheservice.contrib.django.CacheServiceCache",
+                "LOCATION": nodes.addresses,
+                "OPTIONS": {"raise_errors": True, "timeout": 10},
+            }
             theirs = {
                 "BACKEND": "django.core.cache.backends.redis.RedisCache",
                 "LOCATION": f"redis://{redis}",
             }
-            settings.configure(CACHES={"default": ours, "cacheservice": ours, "redis": theirs})
-            compare(chosen.threads, chosen.rounds)
+            settings.configure(CACHES={"default": ours, "redis": theirs})
+            gc.freeze()
+            asyncio.run(
+                compare({"default": nodes.processes, "redis": [servers.redis_process(redis)]}, options)
+            )
     except BenchmarkImpossible as error:
         sys.exit(str(error))
 

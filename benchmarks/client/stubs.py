@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -26,7 +25,7 @@ from tempfile import TemporaryDirectory
 
 from benchmarks.client.builds import cluster
 from benchmarks.harness.go import REFERENCE_SERVER, ROOT, build_go
-from benchmarks.harness.servers import free_ports, redis, running
+from benchmarks.harness.servers import cpu_seconds, free_ports, redis, redis_process, running
 from benchmarks.harness.steady_load import say
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -37,6 +36,8 @@ P50_GOAL = 1.3
 """The largest ratio of the median times that a single caller waits."""
 CPU_GOAL = 0.35
 """The largest ratio of the CPU time that a call takes to that of the other build."""
+ONE_CALLER_CPU_GOAL = 0.5
+"""The same for a single caller, if the other build is that of commit 64f08e4."""
 BATCHES_GOAL = 3.0
 """The least ratio of the rate of examples/go to that of go-redis."""
 SPREAD_GOAL = 2.0
@@ -65,14 +66,6 @@ class Target:
     """Several have commas between them."""
     processes: tuple[int, ...]
 
-    def cpu_seconds(self) -> float:
-        """CPU time of its processes until now."""
-        ticks = 0
-        for process in self.processes:
-            fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
-            ticks += int(fields[11]) + int(fields[12])
-        return ticks / os.sysconf("SC_CLK_TCK")
-
 
 @contextmanager
 def nodes(build: Path, count: int = 1) -> Iterator[Target]:
@@ -89,6 +82,12 @@ def grpc_go(program: Path) -> Iterator[Target]:
 
 
 @contextmanager
+def go_redis() -> Iterator[Target]:
+    with redis() as address:
+        yield Target("redis", address, (redis_process(address),))
+
+
+@contextmanager
 def loader(program: Path, target: Target, callers: int) -> Iterator[Callable[[float], Turn]]:
     """A process that loads the target for as many seconds as it is called with."""
     command = (str(program), target.kind, target.address, str(callers))
@@ -98,11 +97,11 @@ def loader(program: Path, target: Target, callers: int) -> Iterator[Callable[[fl
         assert answers is not None
 
         def turn(seconds: float) -> Turn:
-            before = target.cpu_seconds()
+            before = cpu_seconds(target.processes)
             ask.write(f"{seconds}\n")
             ask.flush()
             seen = json.loads(answers.readline())
-            spent = target.cpu_seconds() - before
+            spent = cpu_seconds(target.processes) - before
             return Turn(seen["rate"], seen["p50"], spent * 1e6 / (seen["rate"] * seconds))
 
         # The program answers once it has written the keys, which is not to be measured.
@@ -133,6 +132,12 @@ def compare(what: str, ratio: float, goal: float, *, is_least: bool) -> None:
     print(f"  {what}: {ratio:.2f} (goal: at {bound} {goal}): {'PASS' if is_met else 'FAIL'}", flush=True)
 
 
+def compare_cpu(seen: Mapping[str, Turn], callers: int) -> None:
+    if other := seen.get("other build"):
+        goal = ONE_CALLER_CPU_GOAL if callers == 1 else CPU_GOAL
+        compare("CPU beside the other build", seen["node"].cpu / other.cpu, goal, is_least=False)
+
+
 def alone(target: Target, seconds: float) -> None:
     """Prints what the node serves to h2load, whose calls have no deadline."""
     if shutil.which("h2load") is None:
@@ -147,9 +152,9 @@ def alone(target: Target, seconds: float) -> None:
             *("--header", "content-type: application/grpc", "--header", "te: trailers"),
             f"http://{target.address}/cacheservice.v1.CacheService/Get",
         )
-        before = target.cpu_seconds()
+        before = cpu_seconds(target.processes)
         text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        cpu = target.cpu_seconds() - before
+        cpu = cpu_seconds(target.processes) - before
     found = re.search(r"([\d.]+) req/s", text)
     done = re.search(r"(\d+) succeeded", text)
     assert found is not None
@@ -164,7 +169,7 @@ def one_node(load: Path, plain: Path, builds: Mapping[str, Path], options: argpa
     with ExitStack() as stack:
         targets = {name: stack.enter_context(nodes(build)) for name, build in builds.items()}
         targets["grpc-go"] = stack.enter_context(grpc_go(plain))
-        targets["go-redis"] = Target("redis", stack.enter_context(redis()), ())
+        targets["go-redis"] = stack.enter_context(go_redis())
         for callers in (32, 128, 1):
             if options.only not in ("", str(callers)):
                 continue
@@ -175,9 +180,9 @@ def one_node(load: Path, plain: Path, builds: Mapping[str, Path], options: argpa
                 compare("p50 beside grpc-go", node.p50 / go.p50, P50_GOAL, is_least=False)
             else:
                 compare("rate beside grpc-go", node.rate / go.rate, RATE_GOAL, is_least=True)
-            if callers > 1 and (other := seen.get("other build")):
-                compare("CPU beside the other build", node.cpu / other.cpu, CPU_GOAL, is_least=False)
-        alone(targets["node"], 2 * options.seconds)
+            compare_cpu(seen, callers)
+        if options.only != "1":
+            alone(targets["node"], 2 * options.seconds)
 
 
 def three_nodes(load: Path, builds: Mapping[str, Path], options: argparse.Namespace) -> None:
@@ -189,24 +194,27 @@ def three_nodes(load: Path, builds: Mapping[str, Path], options: argparse.Namesp
             compare("rate beside the other build", seen["node"].rate / other.rate, SPREAD_GOAL, is_least=True)
 
 
-def in_batches(load: Path, builds: Mapping[str, Path], options: argparse.Namespace) -> None:
+def in_batches(load: Path, builds: Mapping[str, Path], callers: int, options: argparse.Namespace) -> None:
     """Compares the client of examples/go, whose calls travel together, with go-redis."""
     with ExitStack() as stack:
         targets = {
-            "examples/go": replace(stack.enter_context(nodes(builds["node"])), kind="batches"),
-            "go-redis": Target("redis", stack.enter_context(redis()), ()),
+            name: replace(stack.enter_context(nodes(build)), kind="batches") for name, build in builds.items()
         }
-        seen = measure(load, targets, 128, options.rounds, options.seconds)
-    show("128 callers, calls in batches", seen)
-    ratio = seen["examples/go"].rate / seen["go-redis"].rate
-    compare("rate beside go-redis", ratio, BATCHES_GOAL, is_least=True)
+        targets["go-redis"] = stack.enter_context(go_redis())
+        seen = measure(load, targets, callers, options.rounds, options.seconds)
+    show(f"{callers} callers, with the batching client of examples/go", seen)
+    if callers == 1:
+        compare_cpu(seen, callers)
+    else:
+        compare(
+            "rate beside go-redis", seen["node"].rate / seen["go-redis"].rate, BATCHES_GOAL, is_least=True
+        )
 
 
 def show(what: str, seen: Mapping[str, Turn]) -> None:
     print(what)
     for name, each in seen.items():
-        cpu = f", {each.cpu:.0f} us of CPU a call" if each.cpu else ""
-        print(f"  {name}: {each.rate:,.0f}/s, p50 {each.p50:,.0f} us{cpu}")
+        print(f"  {name}: {each.rate:,.0f}/s, p50 {each.p50:,.0f} us, {each.cpu:.0f} us of CPU a call")
 
 
 def main() -> None:
@@ -228,7 +236,9 @@ def main() -> None:
         if options.only in ("", "spread"):
             three_nodes(load, builds, options)
         if options.only in ("", "batches"):
-            in_batches(load, builds, options)
+            in_batches(load, builds, 128, options)
+        if options.only in ("", "1"):
+            in_batches(load, builds, 1, options)
 
 
 if __name__ == "__main__":

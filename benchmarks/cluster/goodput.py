@@ -15,16 +15,17 @@ import asyncio
 import os
 import time
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
-from benchmarks.client.stubs import Target
 from benchmarks.cluster.abuse import OF_CALLERS, Served, serving
 from benchmarks.cluster.overload import BATCHES, LEAST_SERVED, SINGLE, Write, connected, flood, peak
+from benchmarks.harness.servers import cpu_seconds
 
 
 async def measure(write: Write, flooded: Served, other: Served, options: argparse.Namespace) -> None:
     senders, steady = await connected(flooded.address, write), await connected(other.address, write)
-    times = [Target("", node.address, (node.process.pid,)).cpu_seconds for node in (flooded, other)]
+    times = [partial(cpu_seconds, [node.process.pid]) for node in (flooded, other)]
     before = [seconds() for seconds in times]
 
     def due(_seconds: float) -> int:
