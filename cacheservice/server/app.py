@@ -55,6 +55,7 @@ from cacheservice.server.missing_replicas import MissingReplicasLog
 from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
+from cacheservice.server.peers.lifelines import Lifelines
 from cacheservice.server.peers.other_pods import OtherPods
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.process.background import (
@@ -203,6 +204,9 @@ class NodeServer:
             storage=self._snapshots.vote_storage(vote_to_bytes, vote_from_bytes),
         )
         self._transport.route_by(self._node.ring_epoch())
+        self._lifelines = Lifelines(
+            settings.cluster_id, settings.node_id, self._channels, self._node.agreement
+        )
         self._server.hold(START_SECONDS)
         await self._server.start(self._methods())
         await self._health_server.start(
@@ -329,6 +333,7 @@ class NodeServer:
             self._watches.close()
             self._pubsub.close()
             self._cluster.close()
+            self._peer.close()
             await self._server.stop(_FINISH_SECONDS)
             await self._health_server.stop(0)
             for task in self._loops:
@@ -338,6 +343,7 @@ class NodeServer:
             await self._telemetry.close()
             await self._http_server.close()
             await self._gossip.stop()
+            await self._lifelines.close()
             await self._channels.close()
 
     async def _bind(self) -> str:
@@ -380,7 +386,7 @@ class NodeServer:
         admin = AdminServicer(
             node, gateway, settings, admission, clock, self.drain, slow_calls.slowest, self._snapshots, ask
         )
-        peer = PeerServicer(
+        self._peer = PeerServicer(
             node,
             self._gossip,
             clock,
@@ -400,7 +406,7 @@ class NodeServer:
             services.TOPIC: TopicServicer(gateway),
             services.CLUSTER: self._cluster,
             services.ADMIN: admin,
-            services.PEER: peer,
+            services.PEER: self._peer,
             services.HEALTH: HealthServicer(self._health),
         }
         methods = services.service_methods(servicers) | services.reflection_methods()
@@ -481,6 +487,7 @@ class NodeServer:
         starts = {member.address: member.epoch for member in reachable}
         self._channels.retain({to for to, epoch in starts.items() if self._starts.get(to, epoch) == epoch})
         self._starts = starts
+        self._lifelines.follow(reachable)
         epoch = self._node.ring_epoch()
         view = self._views.view_of(self._core.members)
         if view.ring.epoch != epoch:

@@ -200,6 +200,26 @@ class Placement(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class RivalsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     TERM_FIELD_NUMBER: _builtins.int
     MAJORITY_TERM_FIELD_NUMBER: _builtins.int
     FORKS_FIELD_NUMBER: _builtins.int
@@ -212,6 +232,7 @@ class Placement(_message.Message):
     RANKS_AFTER_HINTS_FIELD_NUMBER: _builtins.int
     IS_CONTESTED_FIELD_NUMBER: _builtins.int
     FORKED_AFTER_FIELD_NUMBER: _builtins.int
+    RIVALS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The last term in which it had its quorum."""
     majority_term: _builtins.int
@@ -250,6 +271,10 @@ class Placement(_message.Message):
     def ranks_after_hints(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The ranks once all hints are delivered."""
 
+    @_builtins.property
+    def rivals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The Seat.disk of each absent voter that may be serving separately."""
+
     def __init__(
         self,
         *,
@@ -265,10 +290,11 @@ class Placement(_message.Message):
         ranks_after_hints: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         is_contested: _builtins.bool = ...,
         forked_after: _builtins.int = ...,
+        rivals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "rivals", b"rivals", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -409,6 +435,40 @@ class Vote(_message.Message):
 Global___Vote: _TypeAlias = Vote  # noqa: Y015
 
 @_typing.final
+class LifelineState(_message.Message):
+    """The last news from PeerService/Lifeline of a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    DISK_FIELD_NUMBER: _builtins.int
+    HAS_GONE_ON_FIELD_NUMBER: _builtins.int
+    HAS_ENDED_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node."""
+    disk: _builtins.int
+    """Its Seat.disk."""
+    has_gone_on: _builtins.bool
+    """True if it has accepted a term without the observer."""
+    has_ended: _builtins.bool
+    """True if its process has ended since."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        disk: _builtins.int = ...,
+        has_gone_on: _builtins.bool = ...,
+        has_ended: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "has_ended", b"has_ended", "has_gone_on", b"has_gone_on", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LifelineState: _TypeAlias = LifelineState  # noqa: Y015
+
+@_typing.final
 class NodeStatus(_message.Message):
     """A node's response to each message of the agreement protocol."""
 
@@ -424,7 +484,7 @@ class NodeStatus(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
-    WAS_SUSPENDED_FIELD_NUMBER: _builtins.int
+    LIFELINES_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     HAS_JOURNAL_GAP_FIELD_NUMBER: _builtins.int
     IS_CAUGHT_UP_FIELD_NUMBER: _builtins.int
@@ -445,8 +505,6 @@ class NodeStatus(_message.Message):
     """Above all versions that it has seen."""
     entries: _builtins.int
     """The number of its entries."""
-    was_suspended: _builtins.bool
-    """True if its process has stood still, and no member has confirmed its term since."""
     restored: _builtins.int
     """How recent the volatile entries are that it restored (higher is later); 0 for none."""
     has_journal_gap: _builtins.bool
@@ -479,6 +537,10 @@ class NodeStatus(_message.Message):
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that did not respond to its last message."""
 
+    @_builtins.property
+    def lifelines(self) -> _containers.RepeatedCompositeFieldContainer[Global___LifelineState]:
+        """Its lifelines to the voters that have stopped or do not respond."""
+
     def __init__(
         self,
         *,
@@ -492,7 +554,7 @@ class NodeStatus(_message.Message):
         version: _builtins.int = ...,
         entries: _builtins.int = ...,
         unreachable: _abc.Iterable[_builtins.str] | None = ...,
-        was_suspended: _builtins.bool = ...,
+        lifelines: _abc.Iterable[Global___LifelineState] | None = ...,
         restored: _builtins.int = ...,
         has_journal_gap: _builtins.bool = ...,
         is_caught_up: _builtins.bool = ...,
@@ -504,7 +566,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_vote_saved", b"is_vote_saved", "place", b"place", "process", b"process", "restored", b"restored", "unreachable", b"unreachable", "version", b"version", "vote", b"vote", "was_suspended", b"was_suspended"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

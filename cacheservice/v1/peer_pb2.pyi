@@ -25,6 +25,60 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class LifelineRequest(_message.Message):
+    """Opens a lifeline."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    PROCESS_FIELD_NUMBER: _builtins.int
+    process: _builtins.int
+    """The sender's Seat.process."""
+    @_builtins.property
+    def header(self) -> Global___PeerHeader:
+        """The sender and the receiver."""
+
+    def __init__(
+        self,
+        *,
+        header: Global___PeerHeader | None = ...,
+        process: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "process", b"process"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LifelineRequest: _TypeAlias = LifelineRequest  # noqa: Y015
+
+@_typing.final
+class LifelineResponse(_message.Message):
+    """Sent at once, and after each change."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DISK_FIELD_NUMBER: _builtins.int
+    HAS_GONE_ON_FIELD_NUMBER: _builtins.int
+    disk: _builtins.int
+    """The receiver's Seat.disk."""
+    has_gone_on: _builtins.bool
+    """True if it has accepted a term without the caller, and has not been in a term with the caller since."""
+    def __init__(
+        self,
+        *,
+        disk: _builtins.int = ...,
+        has_gone_on: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "has_gone_on", b"has_gone_on"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LifelineResponse: _TypeAlias = LifelineResponse  # noqa: Y015
+
+@_typing.final
 class PeerServiceExchangeRequest(_message.Message):
     """One request on the stream."""
 

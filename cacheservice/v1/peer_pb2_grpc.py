@@ -46,6 +46,11 @@ class PeerServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_peer__pb2.GossipRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_peer__pb2.GossipResponse.FromString,
                 _registered_method=True)
+        self.Lifeline = channel.unary_stream(
+                '/cacheservice.v1.PeerService/Lifeline',
+                request_serializer=cacheservice_dot_v1_dot_peer__pb2.LifelineRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_peer__pb2.LifelineResponse.FromString,
+                _registered_method=True)
 
 
 class PeerServiceServicer(object):
@@ -72,6 +77,14 @@ class PeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Lifeline(self, request, context):
+        """Stays open, alone on its connection, until the receiver stops. Status OK, or an orderly end of the connection,
+        tells the caller that the last response is final.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -84,6 +97,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.Gossip,
                     request_deserializer=cacheservice_dot_v1_dot_peer__pb2.GossipRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_peer__pb2.GossipResponse.SerializeToString,
+            ),
+            'Lifeline': grpc.unary_stream_rpc_method_handler(
+                    servicer.Lifeline,
+                    request_deserializer=cacheservice_dot_v1_dot_peer__pb2.LifelineRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_peer__pb2.LifelineResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -142,6 +160,33 @@ class PeerService(object):
             '/cacheservice.v1.PeerService/Gossip',
             cacheservice_dot_v1_dot_peer__pb2.GossipRequest.SerializeToString,
             cacheservice_dot_v1_dot_peer__pb2.GossipResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Lifeline(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/cacheservice.v1.PeerService/Lifeline',
+            cacheservice_dot_v1_dot_peer__pb2.LifelineRequest.SerializeToString,
+            cacheservice_dot_v1_dot_peer__pb2.LifelineResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -45,6 +45,10 @@ class PeerServiceStub:
     """
     Gossip: _grpc.UnaryUnaryMultiCallable[_peer_pb2.GossipRequest, _peer_pb2.GossipResponse]
     """Exchanges membership messages in both directions."""
+    Lifeline: _grpc.UnaryStreamMultiCallable[_peer_pb2.LifelineRequest, _peer_pb2.LifelineResponse]
+    """Stays open, alone on its connection, until the receiver stops. Status OK, or an orderly end of the connection,
+    tells the caller that the last response is final.
+    """
 
 @_typing.type_check_only
 class PeerServiceAsyncStub(PeerServiceStub):
@@ -63,6 +67,10 @@ class PeerServiceAsyncStub(PeerServiceStub):
     """
     Gossip: _aio.UnaryUnaryMultiCallable[_peer_pb2.GossipRequest, _peer_pb2.GossipResponse]  # type: ignore[assignment]
     """Exchanges membership messages in both directions."""
+    Lifeline: _aio.UnaryStreamMultiCallable[_peer_pb2.LifelineRequest, _peer_pb2.LifelineResponse]  # type: ignore[assignment]
+    """Stays open, alone on its connection, until the receiver stops. Status OK, or an orderly end of the connection,
+    tells the caller that the last response is final.
+    """
 
 class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
@@ -90,5 +98,15 @@ class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.GossipResponse, _abc.Awaitable[_peer_pb2.GossipResponse]]:
         """Exchanges membership messages in both directions."""
+
+    @_abc_1.abstractmethod
+    def Lifeline(
+        self,
+        request: _peer_pb2.LifelineRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_peer_pb2.LifelineResponse], _abc.AsyncIterator[_peer_pb2.LifelineResponse]]:
+        """Stays open, alone on its connection, until the receiver stops. Status OK, or an orderly end of the connection,
+        tells the caller that the last response is final.
+        """
 
 def add_PeerServiceServicer_to_server(servicer: PeerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -89,7 +89,7 @@ class Nemesis:
 
     async def _break(self, name: str, links: list[Link], seconds: float) -> None:
         network = self._world.network
-        is_lossy = self._random.random() < 0.3
+        is_lossy = self._random.random() < 0.3 or network.rejects
         self._world.note(f"{name} begins; messages are {'lost' if is_lossy else 'delayed'}")
         network.interrupted += links
         if is_lossy:

@@ -36,6 +36,8 @@ class Network:
         """Links that lose all messages."""
         self.interrupted: list[Link] = []
         """Links whose messages are retransmitted with backoff, as by TCP, and so arrive after the outage."""
+        self.rejects = False
+        """Whether cut links refuse connections, as a firewall may."""
         self._context = Context()
         """Belongs to no process: a message travels on while its sender is suspended."""
         self._loop = asyncio.get_running_loop()
@@ -44,6 +46,9 @@ class Network:
     def part(self, one: Sequence[str], other: Sequence[str]) -> None:
         """Nothing passes between the two groups of addresses, in either direction."""
         self.cut |= {(a, b) for a in one for b in other} | {(b, a) for a in one for b in other}
+
+    def is_up(self, link: Link) -> bool:
+        return link not in self.cut and link not in self.interrupted and self.hung.isdisjoint(link)
 
     def send(self, source: str, destination: str, arrive: Callable[[], object]) -> None:
         """Calls `arrive` when a message reaches the destination's machine, unless it is lost."""
@@ -89,7 +94,9 @@ class Network:
                 respond("refused")
 
         caller = copy_context()
-        if source not in self.crashed:
+        if self.rejects and (source, destination) in self.cut:
+            loop.call_later(self.max_delay_ms / 1_000, finish, "refused")
+        elif source not in self.crashed:
             self.send(source, destination, arrive)
         timer = loop.call_later(timeout_ms / 1_000, finish, "timed out")
         response = await outcome

@@ -103,8 +103,9 @@ class Story:
 
     async def lost_side(self) -> None:
         """A partition, one of whose sides crashes shortly before it heals."""
-        seconds, nodes = self._random.choice((3, 12, 30)), self.world.nodes
-        partition = asyncio.create_task(self._nemesis.partition(seconds))
+        seconds, nodes = self._random.choice((0.9, 3, 12, 30)), self.world.nodes
+        self.world.network.rejects = self._random.random() < 0.5
+        partition = asyncio.create_task(self._nemesis.partition(seconds, may_halve=True))
         await asyncio.sleep(seconds - 0.1)
         minority = {node.node_id for node in self._nemesis.victims}
         lost = sorted(self._random.choice((minority, nodes.keys() - minority)))
@@ -211,7 +212,7 @@ KINDS = {
     "evictions": Kind(Story.ring, is_exact=False, min_nodes=2, max_bytes=3_000),
     "overlap": Kind(Story.overlap, is_exact=False, min_nodes=2),
     "split": Kind(Story.split, is_exact=False, min_nodes=2),
-    "lost-side": Kind(Story.lost_side, is_exact=False),
+    "lost-side": Kind(Story.lost_side, is_exact=False, min_nodes=2),
     "strict-split": Kind(Story.split, is_strict=True),
     "strict": Kind(Story.overlap, is_strict=True),
     "majority": Kind(Story.lasting_fault, is_strict=True),

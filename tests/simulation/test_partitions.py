@@ -74,6 +74,9 @@ def test_a_minority_refuses_and_drops_its_entries_if_the_majority_then_crashes(r
             world.crash(node_id)
             if restarts:
                 world.start(node_id)
+        if not restarts:  # Closed ports do not tell these crashes from a firewall.
+            survivor = world.nodes["n1"]
+            assert await survivor.spawn(survivor.node.agreement.forget(("n2", "n3")))
         await heal(world)
         assert not (await call(world, "n1", Get(key))).value
 

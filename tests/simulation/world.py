@@ -28,7 +28,7 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
-from cacheservice.node.cluster.configuration import Configuration, Message, Status
+from cacheservice.node.cluster.configuration import Configuration, Lifeline, Message, Status
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
@@ -138,6 +138,7 @@ class SimNode(DirectTransport):
             process=world.rng.randrange(1, 1 << 61),
             storage=world.disks.vote_storage(node_id, world.namespaces),
         )
+        self.node.agreement.on_vote = self._feed_lifelines
         self.addresses: dict[str, str] = {}
         self.is_open = False
         """Whether it serves clients."""
@@ -186,7 +187,18 @@ class SimNode(DirectTransport):
     def members(self, *states: State) -> set[str]:
         return {member.node_id for member in self.core.members if member.state in states}
 
+    def _feed_lifelines(self, *, has_ended: bool = False) -> None:
+        """Informs the nodes that know this one. As the worst case, any fault of a link loses the news."""
+        network, own = self.world.network, self.node.agreement
+        for address, observer in network.hosts.items():
+            is_known = observer is not self and observer.addresses.get(self.node_id) == self.address
+            if is_known and network.is_up((self.address, address)):
+                theirs = observer.node.agreement
+                has_gone_on = own.has_gone_on_without(observer.node_id, theirs.process)
+                theirs.record_lifeline(Lifeline(self.node_id, own.disk, has_gone_on, has_ended))
+
     def crash(self) -> None:
+        self._feed_lifelines(has_ended=True)
         del self.world.network.hosts[self.address]
         self.world.network.crashed.add(self.address)
         self.process.resume()

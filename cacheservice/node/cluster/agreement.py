@@ -19,7 +19,15 @@ from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.configuration import Configuration, Message, Progress, Status, Step, Vote
+from cacheservice.node.cluster.configuration import (
+    Configuration,
+    Lifeline,
+    Message,
+    Progress,
+    Status,
+    Step,
+    Vote,
+)
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
@@ -86,6 +94,10 @@ class Agreement:
         timeout_ms: int,
     ) -> None:
         """`process` is the node's `Seat.process`. A node has `timeout_ms` to respond to a ping."""
+        self.process = process
+        self.disk = process if storage is None else storage.disk
+        self.on_vote: Callable[[], None] = lambda: None
+        """Called when the result of `has_gone_on_without` may have changed."""
         self.unreachable = peers.unreachable
         """The nodes that did not respond to the last message, and for each whether its port is closed."""
         self.has_quorum = True
@@ -96,7 +108,6 @@ class Agreement:
         """See `Status.restored`. Recovery sets it and `has_journal_gap` before the node enters the ring."""
         self.has_journal_gap = False
         self._node_id = peers.node_id
-        self._process = process
         self._storage = storage
         self._shard = shard
         self._clock = clock
@@ -122,7 +133,7 @@ class Agreement:
         self._stalled_until = -_INFINITE_MS
         self._round_trip_ms = 0
         """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
-        self._was_suspended = False
+        self._lifelines: dict[tuple[str, int], Lifeline] = {}
         self._has_retired = False
         self._pings: dict[str, asyncio.Task[Status | None]] = {}
         self._tasks: set[asyncio.Task[object]] = set()
@@ -148,6 +159,17 @@ class Agreement:
         """Proposes a new configuration if one is due. Call it when the view or the `Progress` has changed."""
         if self._is_change_due():
             self._needs_review.set()
+
+    def record_lifeline(self, lifeline: Lifeline) -> None:
+        """Records a message on the lifeline to another node, or the lifeline's end."""
+        self._lifelines[lifeline.node_id, lifeline.disk] = lifeline
+        if lifeline.has_ended and self._ownership.is_minority:
+            self._needs_review.set()
+
+    def has_gone_on_without(self, node_id: str, process: int) -> bool:
+        """Returns `Lifeline.has_gone_on` for an observer. It turns true before this node serves apart."""
+        known = self._vote.accepted, self._ownership.configuration
+        return any(each.term and not each.joined(node_id, process) for each in known)
 
     def retire(self) -> None:
         """Stops serving and proposing for good, because another process has taken over the node's id."""
@@ -204,6 +226,7 @@ class Agreement:
         elif message.step is Step.ACCEPT:
             if self._vote.accepted.term < message.proposal.term == self._vote.promised:
                 self._vote = Vote(message.proposal.term, message.proposal)
+                self.on_vote()
                 await self._save()
         elif sender in self.unreachable or message.term > self._ownership.term:
             if message.term > self._ownership.term and sender in self._ownership.configuration.members:
@@ -217,8 +240,8 @@ class Agreement:
         if vote.accepted.term == known_term:
             vote = vote._replace(accepted=Configuration(known_term))
         return Status(
-            self._process,
-            self._process if self._storage is None else self._storage.disk,
+            self.process,
+            self.disk,
             place,
             place is None and self._takes_part(),
             self._shard.namespaces.guarantees,
@@ -227,7 +250,11 @@ class Agreement:
             max(floor, self._shard.next_version()),
             len(self._shard.store),
             frozenset(self.unreachable),
-            self._was_suspended or self._clock.now_ms() - self._ticked_at > LEASE_MS,
+            tuple(
+                each
+                for each in self._lifelines.values()
+                if each.has_ended or each.node_id in self.unreachable
+            ),
             self.restored,
             self.has_journal_gap,
             self._replication.progress(),
@@ -262,7 +289,7 @@ class Agreement:
 
     def _adopt(self, configuration: Configuration) -> None:
         ownership, now = self._ownership, self._clock.now_ms()
-        before, joined = ownership.configuration, configuration.joined(self._node_id, self._process)
+        before, joined = ownership.configuration, configuration.joined(self._node_id, self.process)
         is_unbroken = joined > 0 and joined == ownership.joined
         self._vote = self._vote._replace(promised=max(self._vote.promised, configuration.term))
         excluded = sorted(configuration.seats.keys() - configuration.members)
@@ -271,6 +298,7 @@ class Agreement:
         self._shard.term_began(configuration.term, configuration.first_version)
         self.terms += 1
         ownership.adopt(configuration, joined)
+        self.on_vote()
         if joined and configuration.has_all_quorums:
             self.has_journal_gap = False  # The configuration has recorded it.
         ownership.lease_until = 0
@@ -286,7 +314,7 @@ class Agreement:
             had_expired = not ownership.is_serving()
             ownership.lease_until = max(ownership.lease_until, confirmed_at + LEASE_MS)
             if ownership.is_serving():
-                self._was_suspended, self.has_quorum = False, True
+                self.has_quorum = True
                 if had_expired:
                     self._notify()
 
@@ -309,7 +337,6 @@ class Agreement:
 
     def _tick(self, tick: int) -> None:
         now = self._clock.now_ms()
-        self._was_suspended |= now - self._ticked_at > LEASE_MS
         if now - self._ticked_at > HEARTBEAT_MS + STALL_MS:
             self._stalled_until = now
         self._ticked_at = now
@@ -317,6 +344,8 @@ class Agreement:
         for node_id in self.unreachable.keys() - known:
             del self.unreachable[node_id]
         self._misconfigured &= known
+        for voter in self._lifelines.keys() - self._voters():
+            del self._lifelines[voter]
         self._responded_at = {each: time for each, time in self._responded_at.items() if each in known}
         # Each node starts its round after itself, so that all members are pinged equally often.
         others = sorted(members - {self._node_id}, key=lambda each: (each < self._node_id, each))
@@ -324,7 +353,7 @@ class Agreement:
             self._ping(node_id)
         # Events start most proposals. This retry is rarer in large clusters, where each node makes it.
         if tick % (1 + len(known) // 8) == 0:
-            if known - members - self.unreachable.keys() or self._ownership.is_contested:
+            if known - members - self.unreachable.keys() or self._ownership.configuration.has_rivals:
                 self._needs_review.set()
             self.reconsider()
         # A placement may lack its quorum only because disks were slow or full. Their recovery is no event.
@@ -338,11 +367,11 @@ class Agreement:
         known = set(self._peers.view.active)
         if not self._ownership.term:  # Starting nodes may be founding a cluster before gossip says so.
             known |= self._peers.view.starting
-        for configuration in (self._vote.accepted, self._ownership.configuration):
-            known.update(
-                each for placed in configuration.placements.values() for each, _ in placed.voters[-1]
-            )
-        return known - {self._node_id}
+        return known.union(node_id for node_id, _ in self._voters()) - {self._node_id}
+
+    def _voters(self) -> set[tuple[str, int]]:
+        known = self._vote.accepted, self._ownership.configuration
+        return {voter for each in known for placed in each.placements.values() for voter in placed.voters[-1]}
 
     def _ping(self, node_id: str) -> None:
         if node_id not in self._pings and node_id != self._node_id:
@@ -476,12 +505,11 @@ class Agreement:
             if promised_at != self._promised_at or self._node_id not in participants:
                 return False
             highest = max(status.vote.promised for status in survey.statuses.values())
-            own_bits = xxh3_64_intdigest(f"{self._node_id} {self._process}".encode()) % (1 << PROPOSER_BITS)
+            own_bits = xxh3_64_intdigest(f"{self._node_id} {self.process}".encode()) % (1 << PROPOSER_BITS)
             ballot = ((highest >> PROPOSER_BITS) + 1) << PROPOSER_BITS | own_bits
             draft, current = successor(survey, participants, ballot), self._ownership.configuration
             if draft is None:
                 self.has_quorum = False
-                self._was_suspended |= self._place() is not None and not self._ownership.is_serving()
                 self._notify()
                 return False
             is_in_force = all(self._is_in_term(each, survey.statuses[each]) for each in participants)
@@ -503,11 +531,12 @@ class Agreement:
         )
         statuses = _responses(asked, await asyncio.gather(*calls))
         statuses[self._node_id] = self._status(-1)
-        stopped = {each for each, is_closed in self.unreachable.items() if is_closed}
-        stopped.update(each for each, status in statuses.items() if not (status.place or status.is_leaving))
-        alive = self._peers.view.active.union(statuses) - stopped
-        stopped |= self._peers.view.left - alive
-        return Survey(statuses, alive, self._dead() - alive, self._overdue(), stopped=frozenset(stopped))
+        closed = {each for each, is_closed in self.unreachable.items() if is_closed}
+        starting = {each for each, status in statuses.items() if not (status.place or status.is_leaving)}
+        alive = self._peers.view.active.union(statuses) - closed - starting
+        # A firewall can feign a closed port, and a proxy the end of a lifeline, so it takes both.
+        stopped = frozenset(starting | Survey(statuses).ended() & (closed | self._peers.view.left - alive))
+        return Survey(statuses, alive, self._dead() - alive, self._overdue(), stopped=stopped)
 
     async def _propose(self, survey: Survey, participants: frozenset[str], ballot: int) -> bool:
         """Runs both phases. Each needs all participants, because they will hold each other's writes."""

@@ -69,6 +69,8 @@ class Placement:
     """Whether the members are exactly half of the live voters, so that the other half may be serving too."""
     forked_after: int = 0
     """The `majority_term` at the time of the last fork."""
+    rivals: Voters = frozenset()
+    """Absent voters that may be serving separately. If one is lost, nobody can name the keys it wrote."""
 
     @property
     def is_minority(self) -> bool:
@@ -148,6 +150,11 @@ class Configuration:
     def is_whole(self) -> bool:
         """Whether no node is excluded."""
         return all(seat.joined for seat in self.seats.values())
+
+    @property
+    def has_rivals(self) -> bool:
+        """Whether absent nodes may be serving separately."""
+        return bool(self.term and (self.volatile.rivals or self.volatile.is_contested))
 
     @property
     def has_all_quorums(self) -> bool:
@@ -240,6 +247,17 @@ class Vote(NamedTuple):
     """Whether all participants are known to have accepted that configuration."""
 
 
+class Lifeline(NamedTuple):
+    """The last news from an idle connection to another node; see server/peers/lifelines.py."""
+
+    node_id: str
+    disk: int
+    has_gone_on: bool
+    """Whether the node has accepted a term without the observer, and has shared no term with it since."""
+    has_ended: bool
+    """Whether the node's process has closed the connection, so that `has_gone_on` is final."""
+
+
 class Progress(NamedTuple):
     """How far a node is with bringing other nodes up to date."""
 
@@ -273,8 +291,8 @@ class Status:
     entries: int = 0
     unreachable: frozenset[str] = frozenset()
     """The nodes that did not respond to this node's last message."""
-    was_suspended: bool = False
-    """Whether the node has stood still or lost its quorum, and no member has confirmed its term since."""
+    lifelines: tuple[Lifeline, ...] = ()
+    """The node's lifelines to the voters that have stopped or do not respond."""
     restored: int = 0
     """How recent the node's restored volatile entries are (higher is later); 0 for none."""
     has_journal_gap: bool = False

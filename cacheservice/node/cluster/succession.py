@@ -6,7 +6,8 @@
 3. Once all nodes are back and all hints are delivered, the earlier ranks apply again.
 4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
    it, the entries are placed by the target ring, and all ranks are equal.
-5. If writes may have been acknowledged that no member can name, all volatile entries are dropped.
+5. If writes may have been acknowledged that no member can name, all volatile entries are dropped: the nodes
+   that may have served separately (`_find_rivals`) are lost, or return without a list of their writes.
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
@@ -26,6 +27,7 @@ from cacheservice.node.cluster.configuration import (
     MIN_STRICT_COPIES,
     SEPARATELY_FOUNDED,
     Configuration,
+    Lifeline,
     Placement,
     Seat,
     Status,
@@ -51,7 +53,7 @@ class Survey:
     forgotten: frozenset[str] = frozenset()
     """Nodes whose disks an operator has given up."""
     stopped: frozenset[str] = frozenset()
-    """Nodes that serve no clients: their ports are closed, they have left, or they are still starting."""
+    """Nodes that serve no clients: their processes have ended, or they are still starting."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
@@ -88,6 +90,13 @@ class Survey:
         """Returns the configuration that the next one must build on; the empty one in a new cluster."""
         return max(self.accepted(), key=lambda each: each.volatile.precedence, default=Configuration())
 
+    def ended(self) -> set[str]:
+        """Returns the voters whose lifeline to one of the nodes has ended."""
+        placements = sorted(self.latest().placements.values(), key=lambda placed: placed.term)
+        disks = dict(voter for placed in placements for voter in placed.voters[-1])
+        lifelines = (line for status in self.statuses.values() for line in status.lifelines)
+        return {line.node_id for line in lifelines if line.has_ended and line.disk == disks.get(line.node_id)}
+
 
 def choose_participants(survey: Survey) -> frozenset[str]:
     """Returns nodes that can all reach each other, preferring the present members.
@@ -123,7 +132,7 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
             guarantee: (placed.term == each.term, placed.is_minority, placed.is_contested, placed.voters[-1])
             for guarantee, placed in each.placements.items()
         }
-        return each.seats, each.handoff, each.is_moving, each.is_lagging, quorums
+        return each.seats, each.volatile.rivals, each.handoff, each.is_moving, each.is_lagging, quorums
 
     return outline(before) == outline(after)
 
@@ -179,7 +188,8 @@ class _Succession:
         quorums = {guarantee: self._quorum(guarantee, placed) for guarantee, placed in before.items()}
         live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
         diverged = {node_id for node_id, status in self._present.items() if _has_diverged(status, live)}
-        is_outdated = self._may_have_missed_terms(last.volatile) or any(
+        rivals = self._find_rivals()
+        is_outdated = self._is_any_lost(rivals, quorums[Guarantee.VOLATILE]) or any(
             _has_unlisted_writes(node_id, status, last.volatile) or self._outlived_snapshots(node_id)
             for node_id, status in self._present.items()
         )
@@ -188,8 +198,10 @@ class _Succession:
         target = self._target(seats)
         if Guarantee.VOLATILE not in live or not target:
             return None
-        if is_outdated:
-            live[Guarantee.VOLATILE] = replace(live[Guarantee.VOLATILE], disks={})
+        volatile = replace(live[Guarantee.VOLATILE], rivals=rivals)
+        live[Guarantee.VOLATILE] = (
+            replace(volatile, disks={}, rivals=frozenset()) if is_outdated else volatile
+        )
         live = {guarantee: self._ranked(guarantee, placed, seats) for guarantee, placed in live.items()}
         next_ = replace(
             last,
@@ -282,17 +294,17 @@ class _Succession:
             )
             return _Quorum.SURVIVORS if is_forced else _Quorum.MAJORITY
         silent = len(absent - self._survey.stopped)
-        is_informed = not self._may_have_missed_terms(placed)
+        is_informed = not any(map(self._has_gone_on, self._find_rivals()))
         continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
         if guarantee is Guarantee.VOLATILE:
             # A silent majority may be serving, and would never hear of these nodes' writes if they stopped.
             # Restarted nodes know no addresses, and have applied this rule to their seeds instead.
             if silent > len(self._present) and self._running and not continues:
                 return _Quorum.NONE
-            rivals = len(absent & self._survey.alive)
-            if votes > rivals or not rivals:
+            alive = len(absent & self._survey.alive)
+            if votes > alive or not alive:
                 return _Quorum.SURVIVORS
-            return _Quorum.HALF if votes == rivals and is_informed else _Quorum.NONE
+            return _Quorum.HALF if votes == alive and is_informed else _Quorum.NONE
         # Any later majority overlaps with a half, and learns of its writes. But two halves do not overlap, so
         # one of these nodes must have been a member ever since the placement last had its quorum.
         has_witness = any(
@@ -317,17 +329,54 @@ class _Succession:
             return False
         return node_id in self._survey.forgotten or (status is not None and guarantee is Guarantee.VOLATILE)
 
-    def _may_have_missed_terms(self, placed: Placement) -> bool:
-        """Whether the participants were suspended while other members, now gone, may have written."""
-        statuses = self._survey.statuses  # A node that is still starting reports its saved vote, too.
-        attending = {
-            each for each, disk in placed.voters[-1] if each in statuses and statuses[each].disk == disk
-        }
-        return (
-            2 * len(attending) <= len(placed.voters[-1])
-            and not placed.members <= attending
-            and bool(self._running)
-            and all(self._present[node_id].was_suspended for node_id in self._running)
+    def _find_rivals(self) -> Voters:
+        """Returns the absent voters that may have acknowledged writes without the participants.
+
+        Voters become rivals if they disappear and leave no majority behind. They are cleared when they take
+        part again, or when a lifeline shows that they stopped before they accepted a term of their own.
+        """
+        placed, statuses = self._last.volatile, self._survey.statuses
+        voters, rivals = placed.voters[-1], placed.rivals
+        # A node that is still starting reports its saved vote, too.
+        unheard = voters - {(node_id, status.disk) for node_id, status in statuses.items()}
+        if self._running and 2 * len(unheard) >= len(voters):
+            rivals |= {voter for voter in unheard if voter[0] in placed.members or not placed.is_minority}
+        returned = self._attending(rivals)
+        return frozenset(
+            voter
+            for voter in rivals
+            if voter[0] not in returned
+            and not any(each.has_ended and not each.has_gone_on for each in self._lifelines_to(voter))
+        )
+
+    def _lifelines_to(self, voter: tuple[str, int]) -> list[Lifeline]:
+        reported = (line for node_id in self._running for line in self._present[node_id].lifelines)
+        return [line for line in reported if (line.node_id, line.disk) == voter]
+
+    def _has_gone_on(self, rival: tuple[str, int]) -> bool:
+        """Whether a rival went on before the participants did, or went on and has stopped since."""
+        lifelines = self._lifelines_to(rival)
+        is_new = rival not in self._last.volatile.rivals
+        return all(each.has_gone_on for each in lifelines) and any(
+            is_new or each.has_ended for each in lifelines
+        )
+
+    def _is_any_lost(self, rivals: Voters, quorum: _Quorum) -> bool:
+        """Whether the participants must do without the writes of a rival, because it is gone or replaced."""
+        has_newcomers = not self._present.keys() <= dict(self._last.volatile.voters[-1]).keys()
+        is_outage_over = has_newcomers or quorum is _Quorum.MAJORITY
+
+        def is_given_up(node_id: str) -> bool:
+            # A partition heals link by link, so a rival is awaited while one participant reaches it.
+            voters = self._attending(self._last.volatile.voters[-1])
+            is_silent = all(node_id in self._present[each].unreachable for each in voters)
+            return is_outage_over and is_silent and node_id not in self._seats(set())
+
+        return any(
+            self._has_gone_on(rival)
+            or self._is_disk_gone(Guarantee.VOLATILE, *rival)
+            or is_given_up(rival[0])
+            for rival in rivals
         )
 
     def _outlived_snapshots(self, node_id: str) -> bool:
@@ -468,6 +517,8 @@ class _Succession:
             # Its replacement may have joined first. Going from an even count to an odd one loses no majority.
             is_surplus = guarantee is Guarantee.STRICT and (len(voters) + len(gone)) % 2 == 0
             voters = voters.union(gone[1:] if is_surplus else gone)
+        if guarantee is Guarantee.VOLATILE:
+            voters |= placed.rivals
         if quorum < _Quorum.MAJORITY and not (placed.is_minority and placed.members <= self._running):
             forks = (forks[0], *(*forks[1:], self._first_version)[1 - MAX_FORKS :])
         return replace(

@@ -15,7 +15,7 @@ from cacheservice.node.shard.tombstones import Fence
 class PeerUnreachable(Exception):
     """A peer did not respond. `maybe_executed`: it may have received and executed the request.
 
-    `is_refused`: its port is closed, so it serves no clients either.
+    `is_refused`: its port is closed, or a firewall rejects connections to it.
     """
 
     def __init__(self, node_id: str, why: str, *, maybe_executed: bool, is_refused: bool = False) -> None:

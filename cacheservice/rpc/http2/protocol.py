@@ -142,6 +142,8 @@ class Http2Protocol(asyncio.Protocol):
         self._awaits_ping_ack = False
         self._is_suspect = False
         """Whether a response was late, and nothing has been received since."""
+        self.has_received_eof = False
+        """Whether the peer has closed the connection in order, so that all its data has arrived."""
         self.stays_open = False
         """Whether a client's connection stays open while it has no streams."""
         self._expires_at = self._loop.time() + MAX_AGE_SECONDS
@@ -237,7 +239,7 @@ class Http2Protocol(asyncio.Protocol):
             )
 
     def eof_received(self) -> None:
-        """Does nothing: the transport closes itself."""
+        self.has_received_eof = True
 
     def pause_writing(self) -> None:
         if self._transport is not None:

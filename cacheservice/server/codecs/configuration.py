@@ -9,6 +9,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.node.cluster.configuration import (
     MAX_FORKS,
     Configuration,
+    Lifeline,
     Message,
     Placement,
     Progress,
@@ -58,7 +59,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         version=status.version,
         entries=status.entries,
         unreachable=sorted(status.unreachable),
-        was_suspended=status.was_suspended,
+        lifelines=[pb.LifelineState(**each._asdict()) for each in status.lifelines],
         restored=status.restored,
         has_journal_gap=status.has_journal_gap,
         completions_lost_ms=status.completions_lost_ms,
@@ -80,7 +81,9 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
         status.version,
         status.entries,
         frozenset(status.unreachable),
-        status.was_suspended,
+        tuple(
+            Lifeline(each.node_id, each.disk, each.has_gone_on, each.has_ended) for each in status.lifelines
+        ),
         status.restored,
         status.has_journal_gap,
         Progress(status.is_caught_up, status.handed_off, status.dropped_hints, status.dropped_forked_keys),
@@ -157,6 +160,7 @@ def _placement_to_proto(placement: Placement) -> pb.Placement:
         ranks_after_hints=placement.ranks_after_hints,
         is_contested=placement.is_contested,
         forked_after=placement.forked_after,
+        rivals=dict(placement.rivals),
     )
 
 
@@ -179,6 +183,7 @@ def _placement(message: pb.Placement) -> Placement:
         dict(message.ranks_after_hints),
         message.is_contested,
         message.forked_after,
+        frozenset(message.rivals.items()),
     )
 
 

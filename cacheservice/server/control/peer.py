@@ -23,6 +23,7 @@ from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import PeerExchange
 from cacheservice.server.gateway import Gateway
+from cacheservice.server.notifier import Notifier
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.scan import ClusterScan
 from cacheservice.v1 import peer_pb2
@@ -61,6 +62,12 @@ class PeerServicer:
         }
         self.requests = PeerExchange(node, gossip, clock, settings, bounds, gateway, handlers, topics)
         self._begin = observe(self.requests.begin)
+        self._lifelines = Notifier()
+        node.agreement.on_vote = self._lifelines.changed
+
+    def close(self) -> None:
+        """Ends the lifelines, which tells the other nodes that this one has stopped."""
+        self._lifelines.close()
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
         decompressor = self.requests.decompressor()
@@ -81,6 +88,19 @@ class PeerServicer:
         response = self._gossip.receive(request)
         response.ring_epoch = self._node.ring_epoch()
         return response
+
+    async def Lifeline(self, request: peer_pb2.LifelineRequest, context: Context) -> None:
+        observer, agreement = request.header.from_node, self._node.agreement
+        self._access.check_sender(context, observer)
+        request.header.ring_epoch = self._node.ring_epoch()  # A lifeline does not depend on the ring.
+        self.requests.check(request.header)
+
+        def current() -> peer_pb2.LifelineResponse:
+            has_gone_on = agreement.has_gone_on_without(observer, request.process)
+            return peer_pb2.LifelineResponse(disk=agreement.disk, has_gone_on=has_gone_on)
+
+        await self._lifelines.stream(current, context.write)
+        await context.write(current())
 
     async def _agree(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.agree.header)

@@ -191,14 +191,15 @@ class PeerChannels:
         retired = self.streams.retired
         await asyncio.gather(*self._closing, *retired.values(), *(stream.close() for stream in retired))
 
-    def _stream_opener(self, address: str, node_id: str) -> OpenStream:
-        """Returns a function that opens a stream to the node.
+    def connector_to(self, node_id: str) -> Connector:
+        """Returns a connector that verifies certificates against the node id: addresses come from gossip."""
+        connector = self._connector(accepts=lambda names: self.is_node(names, node_id))
+        self._openers.add(connector)
+        return connector
 
-        The address comes from gossip, so the peer's certificate is verified against `node_id`.
-        """
-        opener = self._connector(accepts=lambda names: self.is_node(names, node_id))
-        self._openers.add(opener)
-        return partial(opener.open_pipeline, address, PEER_EXCHANGE, timeout=CONNECT_SECONDS)
+    def _stream_opener(self, address: str, node_id: str) -> OpenStream:
+        connector = self.connector_to(node_id)
+        return partial(connector.open_pipeline, address, PEER_EXCHANGE, timeout=CONNECT_SECONDS)
 
 
 async def _close(channel: Channel | None, streams: Iterable[PeerStream]) -> None:

@@ -9,6 +9,7 @@ from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
 from cacheservice.errors import NotReady
+from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
@@ -92,6 +93,11 @@ class Cluster:
 
     def crash(self, name: str) -> None:
         """Stops a node. The others take it for dead only after `gossip`."""
+        dying = self.nodes[name].agreement
+        for other, node in self.nodes.items():
+            if other != name and self.links(name, other):
+                has_gone_on = dying.has_gone_on_without(other, node.agreement.process)
+                node.agreement.record_lifeline(Lifeline(name, dying.disk, has_gone_on, has_ended=True))
         for task in [*self._tasks.pop(name), *self.nodes.pop(name).coordinator.tasks]:
             task.cancel()
 

@@ -7,7 +7,15 @@ from typing import Any
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Configuration, Message, Progress, Status, Step, Vote
+from cacheservice.node.cluster.configuration import (
+    Configuration,
+    Lifeline,
+    Message,
+    Progress,
+    Status,
+    Step,
+    Vote,
+)
 from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
 from cacheservice.node.shard.namespaces import Guarantee
@@ -169,7 +177,6 @@ def test_volatile_entries_are_dropped_if_the_losing_half_cannot_list_its_writes(
 
 def test_the_vote_of_a_starting_node_shows_that_a_survivor_has_missed_no_term() -> None:
     nodes = Nodes("abc")
-    nodes.update("a", was_suspended=True)
     nodes.update("b", process=1, place=None)
     survey = Survey({name: nodes.statuses[name] for name in "ab"}, stopped=frozenset("b"))
     draft = successor(survey, frozenset("a"), 9)
@@ -177,11 +184,52 @@ def test_the_vote_of_a_starting_node_shows_that_a_survivor_has_missed_no_term() 
     assert "a" in draft.volatile.disks
 
 
-def test_a_survivor_that_was_suspended_distrusts_its_entries() -> None:
+def lifelines(names: str, *, has_gone_on: bool = False, has_ended: bool = True) -> tuple[Lifeline, ...]:
+    return tuple(Lifeline(name, 1_000 + ord(name), has_gone_on, has_ended) for name in names)
+
+
+def test_a_survivor_that_was_left_behind_distrusts_its_entries() -> None:
     nodes = Nodes("ab")
-    nodes.update("a", was_suspended=True)
+    nodes.update("a", lifelines=lifelines("b", has_gone_on=True, has_ended=False))
+    assert nodes.draft("a", alive="b") is None
     alone = nodes.elect("a", dead="b")
     assert (served(alone), alone.volatile.in_sync("ab")) == ({VOLATILE}, [])
+
+
+@pytest.mark.parametrize("has_gone_on", [False, True])
+def test_a_survivor_keeps_its_entries_only_if_the_others_crashed_in_its_term(has_gone_on: bool) -> None:
+    nodes = Nodes("abc")
+    nodes.update("a", lifelines=lifelines("bc", has_gone_on=has_gone_on))
+    alone = nodes.elect("a", stopped="bc")
+    assert ("a" in alone.volatile.disks) != has_gone_on
+    assert nodes.elect("a", stopped="bc").seats == alone.seats
+
+
+@pytest.mark.parametrize(
+    "fate", ["returns", "stops", "serves and stops", "is erased", "is replaced", "is forgotten"]
+)
+def test_volatile_entries_are_dropped_once_a_silent_half_is_lost(fate: str) -> None:
+    nodes = Nodes("ab")
+    nodes.update("a", unreachable=frozenset("b"))
+    nodes.elect("a", dead="b")
+    assert "a" in nodes.catch_up("a").volatile.disks
+    if "stops" in fate:
+        nodes.update("a", lifelines=lifelines("b", has_gone_on="serves" in fate))
+    if fate in ("stops", "is erased"):
+        nodes.update("b", process=1, disk=2, vote=Vote())
+    present = {"serves and stops": "a", "is forgotten": "a", "is replaced": "ac"}.get(fate, "ab")
+    after = nodes.elect(present, forgotten="b" * (fate == "is forgotten")).volatile
+    assert ("a" in after.disks, after.rivals) == (fate in ("returns", "stops"), frozenset())
+
+
+def test_the_rest_of_a_returning_half_is_awaited_only_while_a_member_reaches_it() -> None:
+    nodes = Nodes("abcd")
+    nodes.elect("cd", dead="ab")
+    nodes.elect("ab", dead="cd")
+    nodes.update("ab", unreachable=frozenset("d"))
+    assert nodes.elect("abc").volatile.disks
+    nodes.update("c", unreachable=frozenset("d"))
+    assert not nodes.elect("abc").volatile.disks
 
 
 def test_a_cut_link_excludes_one_end_and_never_the_other_in_turn() -> None:
@@ -198,7 +246,7 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
         "a", entries=7, unreachable=frozenset("cd"), restored=9, progress=Progress(True, 3, False, True)
     )
     nodes.update("b", place=None, is_leaving=True, is_vote_saved=False, progress=Progress(dropped_hints=True))
-    nodes.update("c", was_suspended=True, has_journal_gap=True, completions_lost_ms=5)
+    nodes.update("c", lifelines=lifelines("d"), has_journal_gap=True, completions_lost_ms=5)
     for status in nodes.statuses.values():
         assert codec.status_from_proto(codec.status_to_proto(status), 0) == status
     for message in (

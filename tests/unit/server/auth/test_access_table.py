@@ -75,6 +75,7 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("ClusterService/WatchTopology", {}, KNOWN),
     ("PeerService/Exchange", {}, NODES),
     ("PeerService/Gossip", {}, NODES),
+    ("PeerService/Lifeline", {"header": {"cluster_id": "cacheservice", "to_node": "n1"}}, NODES),
     ("Health/Check", {}, ALL),
     ("Health/Watch", {}, ALL),
     ("ServerReflection/ServerReflectionInfo", {"list_services": ""}, ALL),
