@@ -17,6 +17,7 @@ class PersistenceConfig:
     snapshots_kept: int
     snapshot_share: float
     skip_unusable_files: bool
+    restore_after_crash: bool
     restore_timeout_seconds: float
     restore_wait_seconds: float
     max_memory: int

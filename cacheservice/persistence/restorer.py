@@ -211,6 +211,9 @@ class Restorer:
         self._timeout_ms = config.restore_timeout_seconds * 1_000
         self._wait_seconds = config.restore_wait_seconds
         self._folder = folder
+        self._may_restore_all = config.restore_after_crash or bool(
+            folder and folder.manifest.content.is_final
+        )
         self._found = RecoveryFiles(folder) if folder else None
         self.snapshot = None if self._found is None else self._found.snapshot
         """The latest snapshot of earlier processes, whether it is restored or not."""
@@ -306,13 +309,14 @@ class Restorer:
         latest = found.latest_time
         if latest is None:
             return False
-        is_superseded, has_journal = (
-            recovery.stage is Stage.RUNNING,
-            node.shard.namespaces.strictest_journal(),
-        )
+        is_superseded = recovery.stage is Stage.RUNNING or not self._may_restore_all
+        has_journal = node.shard.namespaces.strictest_journal()
         if is_superseded:
+            reason = "it is not the last state of an orderly stop, and restore_after_crash is false"
+            if recovery.stage is Stage.RUNNING:
+                reason = f"{recovery.node_ids[0]} has newer data"
             action = "restoring only the journaled entries of" if has_journal else "starting without"
-            _log.warning("%s %s, because %s has newer data", action, found, recovery.node_ids[0])
+            _log.warning("%s %s, because %s", action, found, reason)
             if not has_journal:
                 return False
         began, left_out, timeout_ms = self._clock.now_ms(), self.stats.left_out, self._timeout_ms

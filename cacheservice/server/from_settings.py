@@ -57,6 +57,7 @@ def persistence_config(settings: Settings) -> PersistenceConfig:
         snapshots_kept=settings.snapshots_kept,
         snapshot_share=settings.snapshot_share,
         skip_unusable_files=settings.skip_unusable_files,
+        restore_after_crash=settings.restore_after_crash,
         restore_timeout_seconds=settings.restore_timeout_seconds,
         restore_wait_seconds=settings.restore_wait_seconds,
         max_memory=int(settings.max_memory),
