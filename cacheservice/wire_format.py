@@ -264,12 +264,13 @@ def with_column(message: bytes, outer: bytes, before: bytes, inner: bytes, cells
     """
     parts = [message, outer, b"", before]
     size = len(before)
-    prefix, length = b"", -1
+    prefix, length, field_bytes = b"", -1, 0
     for cell in cells:
         if len(cell) != length:
             length = len(cell)
             prefix = inner + varint(length)
-        size += len(prefix) + length
+            field_bytes = len(prefix) + length
+        size += field_bytes
         parts.append(prefix)
         parts.append(cell)
     parts[2] = varint(size)

@@ -26,7 +26,7 @@ from cacheservice.store.record import Record
 from cacheservice.store.table import SMALL_BYTES
 
 _HEADER = Struct(">QQqB")
-_OPTIONS = Struct(">QQQH")
+_OPTIONS: Final = Struct(">QQQH")
 _TIME = Struct(">Q")
 _pack_header: Final = _HEADER.pack
 _unpack_header: Final = _HEADER.unpack_from
@@ -38,6 +38,8 @@ _IS_COLLECTION: Final = 4
 _IS_COMPRESSED: Final = 8
 _FLAG_BYTES: Final = [bytes((flags,)) for flags in range(16)]
 _VERSION_START: Final = 8
+_STALE_IF_ERROR_START: Final = _HEADER_SIZE + 8
+_LOAD_MS_START: Final = _HEADER_SIZE + 16
 _NEVER: Final = 2**64 - 1
 
 FLAGS: Final = _HEADER.size - 1
@@ -123,31 +125,31 @@ def pack(entry: Entry) -> Packed:
     expires = entry.expires
     if entry.is_plain:
         return pack_plain(entry.value, entry.version, entry.created, expires)
-    tag_bytes = "\0".join(entry.tags).encode()
+    tag_bytes = "\0".join(entry.tags).encode() if entry.tags else b""
     flags = _HAS_OPTIONS | _IS_ABSENT * entry.absent | _IS_COLLECTION * entry.collection
-    return Packed(
-        b"".join(
-            (
-                _HEADER.pack(
-                    expires + entry.kept_ms if expires else _NEVER, entry.version, entry.created, flags
-                ),
-                _OPTIONS.pack(entry.stale_ms, entry.stale_if_error_ms, entry.load_ms, len(tag_bytes)),
-                tag_bytes,
-                entry.value,
-            )
-        )
-    )
+    header = _header(expires + entry.kept_ms if expires else 0, entry.version, entry.created, flags)
+    write_i64_be(header, _signed(entry.stale_ms))
+    write_i64_be(header, _signed(entry.stale_if_error_ms))
+    write_i64_be(header, _signed(entry.load_ms))
+    header.append(len(tag_bytes) >> 8)
+    header.append(len(tag_bytes) & 0xFF)
+    header.write(tag_bytes)
+    return Packed(header.getvalue() + entry.value)
 
 
 def pack_plain(value: bytes, version: int, created: int, expires: int) -> Packed:
     """Packs an entry without optional fields; the arguments are those of Entry."""
-    # Compiled, this takes a fraction of the time of `_pack_header`.
+    return Packed(_header(expires, version, created, 0).getvalue() + value)
+
+
+def _header(dies: int, version: int, created: int, flags: int) -> BytesWriter:
+    """Begins a packed entry; `dies` is 0 for never. Compiled, this is much faster than `_pack_header`."""
     header = BytesWriter()
-    write_i64_be(header, _signed(expires) if expires else -1)
+    write_i64_be(header, _signed(dies) if dies else -1)
     write_i64_be(header, _signed(version))
     write_i64_be(header, created)
-    header.append(0)
-    return Packed(header.getvalue() + value)
+    header.append(flags)
+    return header
 
 
 def pack_all_plain(
@@ -191,7 +193,7 @@ def unpack(packed: Packed) -> Entry:
 
 def version_of(packed: bytes) -> int:
     """Reads the entry's version without unpacking the rest."""
-    return _unsigned(read_i64_be(packed, _VERSION_START))
+    return _uint64_at(packed, _VERSION_START)
 
 
 def versions_of(entries: Sequence[bytes | None]) -> list[int]:
@@ -266,15 +268,12 @@ def is_absent(packed: bytes) -> bool:
 def freshness(packed: bytes, now: int) -> Freshness:
     """Classifies an entry that the store still serves at `now`: fresh, stale, or kept only for failed
     loads."""
-    if not packed[FLAGS] & _HAS_OPTIONS:
+    if not packed[FLAGS] & _HAS_OPTIONS or _never_dies(packed):
         return Freshness.FRESH
-    dies = dead_at(packed)
-    if dies == _NEVER:
-        return Freshness.FRESH
-    stale_ms, stale_if_error_ms, _, _ = _OPTIONS.unpack_from(packed, _HEADER_SIZE)
-    expires = dies - max(stale_ms, stale_if_error_ms)
+    expires = dead_at(packed) - _kept_ms(packed)
     if now < expires:
         return Freshness.FRESH
+    stale_ms = _uint64_at(packed, _HEADER_SIZE)
     return Freshness.STALE if now < expires + stale_ms else Freshness.KEPT
 
 
@@ -283,29 +282,28 @@ def is_fresh_for_loads(packed: bytes, now: int, loads: float) -> bool:
 
     The entry must have optional fields. Returns False for collections and negative entries.
     """
-    stale_ms, stale_if_error_ms, load_ms, _ = _OPTIONS.unpack_from(packed, _HEADER_SIZE)
-    left = dead_at(packed) - max(stale_ms, stale_if_error_ms) - now
-    return left > loads * load_ms and not packed[FLAGS] & (_IS_ABSENT | _IS_COLLECTION)
+    left = dead_at(packed) - _kept_ms(packed) - now
+    return left > loads * load_ms_of(packed) and not packed[FLAGS] & (_IS_ABSENT | _IS_COLLECTION)
 
 
 def ttl_of(packed: bytes, now: int) -> int:
     """Remaining time to live in ms; 0 if the entry never expires, and if it is stale."""
-    dies = dead_at(packed)
-    if dies == _NEVER:
+    if _never_dies(packed):
         return 0
+    dies = dead_at(packed)
     if packed[FLAGS] & _HAS_OPTIONS:
-        dies -= max(_OPTIONS.unpack_from(packed, _HEADER_SIZE)[:2])
+        dies -= _kept_ms(packed)
     return dies - now if dies > now else 0
 
 
 def load_ms_of(packed: bytes) -> int:
     """How long the writer took to load the value, in ms; 0 if unknown."""
-    return int(_OPTIONS.unpack_from(packed, _HEADER_SIZE)[2]) if packed[FLAGS] & _HAS_OPTIONS else 0
+    return _uint64_at(packed, _LOAD_MS_START) if packed[FLAGS] & _HAS_OPTIONS else 0
 
 
 def dead_at(packed: bytes) -> int:
     """When the entry is no longer served at all, not even as stale, in ms; 2**64 - 1 for never."""
-    return _unsigned(read_i64_be(packed, 0))
+    return _uint64_at(packed, 0)
 
 
 def shifted(packed: Packed, ms: int) -> Packed:
@@ -325,10 +323,17 @@ def dead_before(time: int) -> bytes:
 
 
 def tags_of(packed: bytes) -> tuple[str, ...]:
-    if not packed[FLAGS] & _HAS_OPTIONS:
-        return ()
-    tag_bytes = _OPTIONS.unpack_from(packed, _HEADER_SIZE)[3]
-    return tuple(packed[_OPTIONS_END : _OPTIONS_END + tag_bytes].decode().split("\0")) if tag_bytes else ()
+    end = value_start(packed)
+    return tuple(packed[_OPTIONS_END:end].decode().split("\0")) if end > _OPTIONS_END else ()
+
+
+def _never_dies(packed: bytes) -> bool:
+    return read_i64_be(packed, 0) == -1  # Unlike _NEVER, this fits a machine integer.
+
+
+def _kept_ms(packed: bytes) -> int:
+    """Returns `Entry.kept_ms` of an entry that has optional fields."""
+    return max(_uint64_at(packed, _HEADER_SIZE), _uint64_at(packed, _STALE_IF_ERROR_START))
 
 
 def _signed(number: int) -> int:
@@ -336,7 +341,8 @@ def _signed(number: int) -> int:
     return number - (_NEVER + 1) if number >> 63 == 1 else number
 
 
-def _unsigned(number: int) -> int:
+def _uint64_at(packed: bytes, offset: int) -> int:
+    number: int = read_i64_be(packed, offset)
     return number & _NEVER if number < 0 else number
 
 

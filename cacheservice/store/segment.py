@@ -44,16 +44,14 @@ class Segment:
 
     def get(self, key: str, key_hash: i64) -> bytes | None:
         """Returns the entry, and counts this as a use."""
-        slot = self.table.find(key, key_hash)
-        if not slot:
-            return None
-        self.policy.use(slot)
-        return self.table.packed(slot)
+        slot, packed = self.table.lookup(key, key_hash)
+        if slot:
+            self.policy.use(slot)
+        return packed
 
     def peek(self, key: str, key_hash: i64) -> bytes | None:
         """Returns the entry without counting a use."""
-        slot = self.table.find(key, key_hash)
-        return self.table.packed(slot) if slot else None
+        return self.table.lookup(key, key_hash)[1]
 
     def add(self, key: str, key_hash: i64, packed: bytes, cost: int, cold: bool = False) -> None:
         """Adds an entry for a key that the segment does not have; with `cold`, as the next to be evicted."""

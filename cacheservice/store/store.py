@@ -128,24 +128,16 @@ class Store:
             self._batches % BATCHES_PER_USE == 0 or self.bytes > self.limit >> 1 or self.policy != "lru"
         )
         sampled: list[int] = []
-        homes: list[Segment] = []
-        slots: list[int] = []
+        found: list[bytes | None] = []
         for key in keys:
             position: i64 = hash(key)
             if position < below:
-                sampled.append(len(slots))
+                sampled.append(len(found))
             segment = segments[position >> shift]
-            homes.append(segment)
-            slots.append(segment.table.find(key, position))
-        # Loops this short let the processor overlap the memory accesses of several entries.
-        found = [
-            home.table.packed(slot) if slot else None
-            for home, slot in zip(homes, slots)  # noqa: B905  (with `strict` it is not compiled)
-        ]
-        if records_use:
-            for home, slot in zip(homes, slots):  # noqa: B905
-                if slot:
-                    home.policy.use(slot)
+            slot, packed = segment.table.lookup(key, position)
+            if records_use and slot:
+                segment.policy.use(slot)
+            found.append(packed)
         # Built-ins on the whole list are the fastest way to find out that no entry needs any work.
         missing = 0
         if not all(found) or min(found) < dead:  # type: ignore[type-var, operator]
@@ -195,8 +187,7 @@ class Store:
             )
         position: i64 = hash(key)
         segment = self._segments[position >> self._native_shift]
-        slot = segment.table.find(key, position)
-        replaced = segment.table.packed(slot) if slot else None
+        slot, replaced = segment.table.lookup(key, position)
         growth = cost if replaced is None else cost - self._cost(key, replaced)
         if not self.evicts:
             self._check_growth(key, growth, self.limit + self.credit)

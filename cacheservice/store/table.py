@@ -63,6 +63,10 @@ class Table:
 
     def find(self, key: str, key_hash: i64) -> int:
         """Returns the key's slot, or 0."""
+        return self.lookup(key, key_hash)[0]
+
+    def lookup(self, key: str, key_hash: i64) -> tuple[int, bytes | None]:
+        """Returns the key's slot and packed entry, or 0 and None."""
         rows = self._rows
         bits: int = key_hash & _HASH_MASK
         slot: int = self._buckets[bits & self._mask]
@@ -70,11 +74,13 @@ class Table:
             row = slot * _FIELDS
             if rows[row + _HASH] == bits:
                 start: int = rows[row + _START]
-                size: int = rows[row + _KEY_SIZE]
-                if self._pages[slot >> PAGE_SHIFT][start : start + size] == key.encode():
-                    break
+                end: int = start + rows[row + _KEY_SIZE]
+                page = self._pages[slot >> PAGE_SHIFT]
+                if page[start:end] == key.encode():
+                    size: int = rows[row + _SIZE]
+                    return slot, self._large[~size] if size < 0 else page[end : end + size]
             slot = rows[row]
-        return slot
+        return 0, None
 
     def holds(self, slot: int) -> bool:
         """Whether the slot, which must be below `end`, currently holds an entry."""
