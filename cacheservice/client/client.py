@@ -109,6 +109,7 @@ their own.
 """
 
 _MISSING = object()
+_NO_COPIES = nullcontext()
 _OPTIONS = (
     "_options",
     "_is_direct",
@@ -391,7 +392,8 @@ class Client(Generic[Value]):
     async def lookup(self, key: str, *, read_preference: ReadPreference | None = None) -> Lookup[Value]:
         """Returns the value with its metadata, such as its version, age and remaining time to live."""
         with self._telemetry.span("lookup") as span:
-            operation = pb.KeyOperation(get=pb.GetRequest(key=checked_key(key)))
+            operation = pb.KeyOperation()
+            operation.get.key = checked_key(key)
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             if nearest:
                 operation.get.read_preference = pb.READ_PREFERENCE_NEAREST
@@ -478,8 +480,10 @@ class Client(Generic[Value]):
             with self._writing((key,)):
                 if if_version is None:
                     return await self._router().stream(key).remove(key)
-                request = pb.DeleteRequest(key=key, if_version=checked_uint64("if_version", if_version))
-                response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(delete=request))
+                operation = pb.KeyOperation()
+                request = operation.delete
+                request.key, request.if_version = key, checked_uint64("if_version", if_version)
+                response = await self._execute(NonIdempotentBatch, key, operation)
             return bool(response.outcome == pb.DELETE_OUTCOME_DELETED)
 
     async def touch(self, key: str, ttl: Duration) -> bool:
@@ -493,9 +497,11 @@ class Client(Generic[Value]):
             if not ttl_ms and ttl is not None:
                 bound = "above 0, or None for the namespace's default, which may be no expiry"
                 raise InvalidArgument.of("ttl", bound, "0")
-            request = pb.TouchRequest(key=checked_key(key), ttl_seconds=ttl_ms / 1_000)
+            operation = pb.KeyOperation()
+            request = operation.touch
+            request.key, request.ttl_seconds = checked_key(key), ttl_ms / 1_000
             with self._writing((key,)):
-                response = await self._execute(OperationBatch, key, pb.KeyOperation(touch=request))
+                response = await self._execute(OperationBatch, key, operation)
             return bool(response.outcome == pb.TOUCH_OUTCOME_TOUCHED)
 
     @overload
@@ -513,18 +519,18 @@ class Client(Generic[Value]):
         `ttl` applies to a counter that has no time to live yet.
         """
         with self._telemetry.span("incr"):
-            request = pb.IncrementRequest(
-                key=checked_key(key),
-                delta=checked_int64("delta", delta),
-                initial=checked_int64("initial", initial),
-                ttl_seconds=checked_milliseconds("ttl", ttl) / 1_000,
-            )
+            operation = pb.KeyOperation()
+            request = operation.increment
+            request.key = checked_key(key)
+            request.delta = checked_int64("delta", delta)
+            request.initial = checked_int64("initial", initial)
+            request.ttl_seconds = checked_milliseconds("ttl", ttl) / 1_000
             if if_present:
                 if initial or request.ttl_seconds:
                     raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
                 request.if_present = True
             with self._writing((key,)):
-                response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(increment=request))
+                response = await self._execute(NonIdempotentBatch, key, operation)
             return None if response.not_found else int(response.value)
 
     # Rate limits and locks
@@ -541,15 +547,16 @@ class Client(Generic[Value]):
         0.001. Raises WrongKind if the key holds anything else. See docs/guides/locks-and-rate-limits.md.
         """
         with self._telemetry.span("rate_limit"):
-            request = pb.RateLimitRequest(
-                key=checked_key(key),
-                limit=checked_uint32("limit", limit),
-                period_seconds=checked_seconds("period", period),
-                burst=None if burst is None else checked_uint32("burst", burst),
-                cost=checked_uint32("cost", cost),
-            )
+            operation = pb.KeyOperation()
+            request = operation.rate_limit
+            request.key = checked_key(key)
+            request.limit = checked_uint32("limit", limit)
+            request.period_seconds = checked_seconds("period", period)
+            if burst is not None:
+                request.burst = checked_uint32("burst", burst)
+            request.cost = checked_uint32("cost", cost)
             with self._writing((key,)):
-                response = await self._execute(NonIdempotentBatch, key, pb.KeyOperation(rate_limit=request))
+                response = await self._execute(NonIdempotentBatch, key, operation)
             return RateLimitResult(
                 response.allowed,
                 response.remaining,
@@ -1405,10 +1412,10 @@ class Client(Generic[Value]):
         return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)
 
     def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
-        return nullcontext() if self._near is None else self._near.copies.writing(keys)
+        return _NO_COPIES if self._near is None else self._near.copies.writing(keys)
 
     def _invalidating(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._near is None else self._near.copies.invalidating()
+        return _NO_COPIES if self._near is None else self._near.copies.invalidating()
 
     def _start_watching(self) -> None:
         sdk.detect()

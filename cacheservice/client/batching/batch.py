@@ -356,7 +356,7 @@ class DeleteBatch(Batch):
         return self.keys
 
     def results(self, response: pb.ExchangeResponse) -> list[bool]:
-        return [outcome == pb.DELETE_OUTCOME_DELETED for outcome in response.delete.outcomes]
+        return [outcome == pb.DELETE_OUTCOME_DELETED for outcome in response.delete.outcomes[:]]
 
     def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
         return DeleteBatch([self.keys[row] for row in rows], receiver, self.deadlines)
@@ -570,14 +570,16 @@ class OperationBatch(Batch):
         self.operations = operations
 
     def _fill(self, request: pb.ExchangeRequest) -> None:
-        request.operations.operations.extend(self.operations)
+        operations = request.operations.operations
+        for operation in self.operations:
+            operations.add().CopyFrom(operation)  # `extend` would serialise and parse each of them.
 
     @property
     def changed(self) -> Sequence[str]:
         return self.keys
 
     def results(self, response: pb.ExchangeResponse) -> list[Any]:
-        return [_response(result) for result in response.operations.results]
+        return [_response(result) for result in response.operations.results[:]]
 
     def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
         keys, operations = [self.keys[row] for row in rows], [self.operations[row] for row in rows]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypedDict, cast
 
@@ -97,7 +97,7 @@ def name_of(request: Any) -> str:
 def operation_of(request: Any) -> cache_pb2.KeyOperation:
     """Wraps a request of CollectionService in a KeyOperation, so that it can be batched."""
     operation = cache_pb2.KeyOperation()
-    getattr(operation.collection, name_of(request)).CopyFrom(request)
+    getattr(operation.collection, _KINDS[type(request)]).CopyFrom(request)
     return operation
 
 
@@ -211,10 +211,14 @@ def state_of(response: Any) -> tuple[bool, int, int, int]:
     return state.outcome in _DONE, state.version, state.size, state.replicas
 
 
-def members_write(response: Any) -> MembersWrite:
-    """Converts a response with counts of added, changed or removed members to a MembersWrite."""
-    counts = (getattr(response, name, 0) for name in ("added", "changed", "removed"))
-    return MembersWrite(*state_of(response), *counts)
+def added_by(response: Any) -> MembersWrite:
+    """Converts a response with the number of added members or fields."""
+    return MembersWrite(*state_of(response), response.added)
+
+
+def removed_by(response: Any) -> MembersWrite:
+    """Converts a response with the number of removed members or fields."""
+    return MembersWrite(*state_of(response), removed=response.removed)
 
 
 _LOADED = "a loader's result"
@@ -260,12 +264,13 @@ class Collection(Generic[Value]):
         self._client = client
         self.key = checked_key(key)
 
-    async def _read(self, request: Any) -> Any:
-        return await self._client._operate(self.key, request, is_write=False)
+    def _read(self, request: Any) -> Awaitable[Any]:
+        return self._client._operate(self.key, request, is_write=False)
 
-    async def _write(self, request: Any, options: WriteOptions) -> Any:
-        apply_write_options(request.terms, **options)
-        return await self._client._operate(self.key, request, is_write=True)
+    def _write(self, request: Any, options: WriteOptions) -> Awaitable[Any]:
+        if options:
+            apply_write_options(request.terms, **options)
+        return self._client._operate(self.key, request, is_write=True)
 
     async def _read_or_load(
         self,

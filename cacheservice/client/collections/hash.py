@@ -11,7 +11,8 @@ from cacheservice.client.collections.collection import (
     LoadOptions,
     MembersWrite,
     WriteOptions,
-    members_write,
+    added_by,
+    removed_by,
     state_of,
 )
 from cacheservice.client.values.arguments import (
@@ -60,11 +61,12 @@ class Hash(Collection[Value]):
         if seconds:
             for field in request.fields:
                 field.ttl_seconds = seconds
-        return members_write(await self._write(request, options))
+        return added_by(await self._write(request, options))
 
     async def get(self, name: str) -> Value | None:
         """Returns the value of a field, or None."""
-        return (await self.get_many((name,))).get(name)
+        fields = (await self._get((checked_text("name", name),))).fields
+        return self._client._values.read(name, fields[0].value, None) if fields else None
 
     async def get_many(self, names: Iterable[str]) -> dict[str, Value]:
         """Returns the values of the given fields that exist."""
@@ -105,28 +107,26 @@ class Hash(Collection[Value]):
 
     async def remove(self, *names: str, **options: Unpack[WriteOptions]) -> MembersWrite:
         request = pb.HashRemoveRequest(key=self.key, names=checked_texts("names", names, "name"))
-        return members_write(await self._write(request, options))
+        return removed_by(await self._write(request, options))
 
     async def size(self) -> int:
         return int((await self._get((_ANY_NAME,))).size)
 
     def _set_request(self, fields: Mapping[str, Value], argument: str = "fields") -> pb.HashSetRequest:
         check_mapping(argument, fields, "names to values")
-        encode = self._client._values.encode
-        return pb.HashSetRequest(
-            key=self.key,
-            fields=[
-                pb.HashField(name=checked_text("name", name), value=encode(self.key, value))
-                for name, value in fields.items()
-            ],
-        )
+        request = pb.HashSetRequest(key=self.key)
+        add, encode = request.fields.add, self._client._values.encode
+        for name, value in fields.items():
+            field = add()
+            field.name, field.value = checked_text("name", name), encode(self.key, value)
+        return request
 
-    async def _get(self, names: Iterable[str]) -> Any:
-        return await self._read(pb.HashGetRequest(key=self.key, names=names))
+    def _get(self, names: Iterable[str]) -> Awaitable[Any]:
+        return self._read(pb.HashGetRequest(key=self.key, names=names))
 
     def _all_fields(self, found: Any) -> dict[str, Value]:
         decode = self._client._values.decode
-        return {field.name: decode(self.key, field.value) for field in found.fields}
+        return {field.name: decode(self.key, field.value) for field in found.fields[:]}
 
     def _fields(self, found: Any) -> dict[str, Value]:
-        return self._client._values.read_many({field.name: field.value for field in found.fields})
+        return self._client._values.read_many({field.name: field.value for field in found.fields[:]})

@@ -70,7 +70,8 @@ class ValueList(Collection[Value]):
         request = pb.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
         )
-        apply_write_options(request.terms, **options)
+        if options:
+            apply_write_options(request.terms, **options)
         pop = Pop(request)
         try:
             response = await self._client._pop(pop)
@@ -78,7 +79,7 @@ class ValueList(Collection[Value]):
                 raise OutcomeUnknown(
                     f"elements of {format_key(self.key)} were removed, but the response was lost"
                 )
-            return Popped(*state_of(response), await self._decode_popped(pop, response.elements))
+            return Popped(*state_of(response), await self._decode_popped(pop, response.elements[:]))
         except (CacheServiceError, GeneratorExit):
             raise  # The pop itself has failed, or the event loop is gone.
         except BaseException:
@@ -112,8 +113,7 @@ class ValueList(Collection[Value]):
         return int((await self._read(self._positions(0, 1))).size)
 
     def _push_request(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
-        if type(elements) is not tuple:
-            check_iterable(name, elements, "values")
+        check_iterable(name, elements, "values")
         encode = self._client._values.encode
         return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
 
@@ -127,7 +127,7 @@ class ValueList(Collection[Value]):
 
     def _elements(self, request: pb.ListRangeRequest, found: Any) -> list[Value]:
         """Decodes the requested range from a read response, or from the write request of a loaded list."""
-        elements = found.elements
+        elements = found.elements[:]
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
         elif request.unlimited:

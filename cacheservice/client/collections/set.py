@@ -14,8 +14,9 @@ from cacheservice.client.collections.collection import (
     Members,
     MembersWrite,
     WriteOptions,
+    added_by,
     checked_count,
-    members_write,
+    removed_by,
 )
 from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.codecs import Value
@@ -41,14 +42,15 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         self._members = Members(key, member)
 
     async def add(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
-        return members_write(await self._write(self._add_request(members), options))
+        return added_by(await self._write(self._add_request(members), options))
 
     async def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         request = pb.SetRemoveRequest(key=self.key, members=self._members.texts(members))
-        return members_write(await self._write(request, options))
+        return removed_by(await self._write(request, options))
 
     async def contains(self, member: Member) -> bool:
-        return bool(await self.contains_many((member,)))
+        request = pb.SetContainsRequest(key=self.key, members=(self._members.text(member),))
+        return bool((await self._read(request)).found[0])
 
     async def contains_many(self, members: Iterable[Member]) -> set[Member]:
         """Returns the given members that are in the set."""
@@ -57,7 +59,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         if not wanted:
             return set()
         request = pb.SetContainsRequest(key=self.key, members=self._members.texts(wanted))
-        found = (await self._read(request)).found
+        found = (await self._read(request)).found[:]
         return {member for member, is_found in zip(wanted, found, strict=True) if is_found}
 
     async def members(self) -> set[Member]:
@@ -65,7 +67,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         texts: list[str] = []
         while True:
             page = await self._page(after=texts[-1] if texts else "")
-            texts += page.members
+            texts += page.members[:]
             if len(page.members) < MAX_BATCH:
                 return set(self._members.read(texts))
 
@@ -105,15 +107,14 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         return int((await self._page(limit=1)).size)
 
     def _check_several(self, name: str, members: Iterable[Member]) -> None:
-        if type(members) is not tuple:
-            check_iterable(name, members, self._members.kind.__name__)
+        check_iterable(name, members, self._members.kind.__name__)
 
     def _add_request(self, members: Iterable[Member], name: str = "members") -> pb.SetAddRequest:
         self._check_several(name, members)
         return pb.SetAddRequest(key=self.key, members=self._members.texts(members))
 
-    async def _page(self, **options: Any) -> Any:
-        return await self._read(pb.SetMembersRequest(key=self.key, **options))
+    def _page(self, **options: Any) -> Awaitable[Any]:
+        return self._read(pb.SetMembersRequest(key=self.key, **options))
 
     async def _combined(self, keys: Iterable[str], how: pb.SetCombination.ValueType) -> set[Member]:
         wanted = [self.key, *map(checked_key, keys)]

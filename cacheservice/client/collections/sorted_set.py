@@ -17,7 +17,7 @@ from cacheservice.client.collections.collection import (
     WriteOptions,
     check_complete,
     checked_count,
-    members_write,
+    removed_by,
     state_of,
 )
 from cacheservice.client.values.arguments import (
@@ -89,7 +89,8 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         request.rule = _RULES[only_if]
         request.keep_highest = checked_uint32("keep_highest", keep_highest)
         request.keep_lowest = checked_uint32("keep_lowest", keep_lowest)
-        return members_write(await self._write(request, options))
+        response = await self._write(request, options)
+        return MembersWrite(*state_of(response), response.added, response.changed)
 
     async def incr(
         self,
@@ -114,7 +115,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     async def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         names = pb.Names(names=self._members.texts(members))
         request = pb.SortedSetRemoveRequest(key=self.key, members=names)
-        return members_write(await self._write(request, options))
+        return removed_by(await self._write(request, options))
 
     async def remove_ranks(
         self, first: int, count: int, *, highest_first: bool = False, **options: Unpack[WriteOptions]
@@ -124,7 +125,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
             first=checked_uint32("first", first), count=checked_count(count, limit=_MAX_RANKS)
         )
         request = pb.SortedSetRemoveRequest(key=self.key, ranks=ranks, highest_first=bool(highest_first))
-        return members_write(await self._write(request, options))
+        return removed_by(await self._write(request, options))
 
     async def remove_scores(
         self, low: float = -math.inf, high: float = math.inf, **options: Unpack[WriteOptions]
@@ -132,7 +133,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         """Removes the members with scores from `low` to `high`, both included."""
         scores = _between(low, high)
         request = pb.SortedSetRemoveRequest(key=self.key, scores=scores)
-        return members_write(await self._write(request, options))
+        return removed_by(await self._write(request, options))
 
     async def range(
         self, first: int = 0, count: int | None = None, *, highest_first: bool = False
@@ -216,13 +217,13 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
 
     async def scores(self, *members: Member) -> dict[Member, float]:
         """Returns the scores of the given members that are in the set."""
-        found = await self._scores(members)
-        return {member: each.score for member, each in zip(members, found.scores, strict=True) if each.found}
+        found = (await self._scores(members)).scores[:]
+        return {member: each.score for member, each in zip(members, found, strict=True) if each.found}
 
     async def rank(self, member: Member, *, highest_first: bool = False) -> int | None:
         """Returns how many members are before this one; None if it is not in the set."""
         found = await self._scores((member,))
-        [place] = found.scores
+        place = found.scores[0]
         if not place.found:
             return None
         return found.size - 1 - place.rank if highest_first else int(place.rank)
@@ -248,12 +249,13 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         request = pb.SortedSetAddRequest(key=self.key)
         add, text = request.members.add, self._members.text
         for member, score in scores.items():
-            add(member=text(member), score=checked_score("a score", score))
+            scored = add()
+            scored.member, scored.score = text(member), checked_score("a score", score)
         return request
 
-    async def _scores(self, members: Iterable[Member]) -> Any:
+    def _scores(self, members: Iterable[Member]) -> Awaitable[Any]:
         request = pb.SortedSetScoresRequest(key=self.key, members=self._members.texts(members))
-        return await self._read(request)
+        return self._read(request)
 
     def _ranks(self, first: int, count: int | None, highest_first: bool) -> pb.SortedSetRangeRequest:
         request = pb.SortedSetRangeRequest(key=self.key, highest_first=bool(highest_first))
@@ -268,7 +270,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     def _pairs(self, request: pb.SortedSetRangeRequest, found: Any) -> list[tuple[Member, float]]:
         if request.unlimited:
             check_complete(self.key, len(found.members), found.matching - request.offset)
-        return list(zip(self._members.read(found.members), found.scores, strict=True))
+        return list(zip(self._members.read(found.members[:]), found.scores[:], strict=True))
 
 
 def _between(low: float | None, high: float | None) -> pb.ScoreRange:

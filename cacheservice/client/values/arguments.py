@@ -10,10 +10,13 @@ from decimal import Decimal
 from fractions import Fraction
 from functools import partial
 from inspect import isawaitable
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import InvalidArgument, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
+
+_MAX_EXACT_INT: Final = 2**53
+"""A double holds every integer up to this size."""
 
 
 def checked_text(name: str, text: str) -> str:
@@ -37,7 +40,7 @@ def checked_seconds(name: str, duration: Duration) -> float:
         return 0
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    if isinstance(duration, bool) or not isinstance(duration, int | float | Decimal):
+    if isinstance(duration, bool) or not isinstance(duration, (int, float, Decimal)):
         kind = type(duration).__name__
         raise TypeError(f"{name} must be a number of seconds or a timedelta, not {kind}")
     try:
@@ -106,6 +109,8 @@ def checked_texts(name: str, texts: Iterable[str], kind: str) -> tuple[str, ...]
 
 def check_iterable(name: str, given: object, of: str = "str") -> None:
     """Raises TypeError if `given` is a single str, or not iterable, where several are expected."""
+    if type(given) is tuple or type(given) is list:
+        return
     if isinstance(given, str | bytes):
         raise TypeError(
             f"{name} must be a list, or another iterable, of {of}: [{given[:32]!r}], not {given[:32]!r}"
@@ -122,6 +127,8 @@ def check_mapping(name: str, given: object, of: str) -> None:
 
 def checked_score(name: str, number: float) -> float:
     """Returns a number of any type as a float. Raises InvalidArgument if that would round it."""
+    if type(number) is int and -_MAX_EXACT_INT <= number <= _MAX_EXACT_INT:
+        return float(number)
     nearest = _nearest_float(name, number)
     if type(number) is not float and _rounding_error(number, nearest):
         bound = "a number that a double holds without rounding, such as an int of up to 2**53"

@@ -26,8 +26,7 @@ def checked_key(key: object) -> str:
 
 def distinct(keys: Iterable[str]) -> list[str]:
     """Returns the keys without duplicates, in their order. Raises TypeError for a single str."""
-    if type(keys) is not list:
-        check_iterable("keys", keys)
+    check_iterable("keys", keys)
     return list(dict.fromkeys(keys))
 
 

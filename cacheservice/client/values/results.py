@@ -20,7 +20,10 @@ class Outcome(Enum):
 
     @property
     def has_value(self) -> bool:
-        return self in (Outcome.HIT, Outcome.STALE)
+        return self in _WITH_VALUE
+
+
+_WITH_VALUE = (Outcome.HIT, Outcome.STALE)
 
 
 @dataclass(frozen=True, slots=True)
