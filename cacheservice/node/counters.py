@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
+from typing import Final
 
 from cacheservice.errors import CounterOverflow, NotACounter, format_key
 
-_COUNTER = re.compile(rb"-?[0-9]{1,19}")
-_INT64 = range(-(2**63), 2**63)
+_is_decimal: Final = re.compile(rb"-?[0-9]{1,19}").fullmatch
 
 
 def added(key: str, value: bytes | None, initial: int, delta: int) -> int:
@@ -16,12 +16,16 @@ def added(key: str, value: bytes | None, initial: int, delta: int) -> int:
     Raises NotACounter or CounterOverflow.
     """
     total = (initial if value is None else _number(key, value)) + delta
-    if total not in _INT64:
+    if not _is_int64(total):
         raise CounterOverflow(f"{format_key(key)}: {total} is beyond the range of int64")
     return total
 
 
 def _number(key: str, value: bytes) -> int:
-    if not _COUNTER.fullmatch(value) or int(value) not in _INT64:
-        raise NotACounter(f"the value of {format_key(key)} is not a 64-bit decimal integer")
-    return int(value)
+    if _is_decimal(value) and _is_int64(number := int(value)):
+        return number
+    raise NotACounter(f"the value of {format_key(key)} is not a 64-bit decimal integer")
+
+
+def _is_int64(number: int) -> bool:
+    return -1 <= number >> 63 <= 0

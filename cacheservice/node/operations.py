@@ -236,7 +236,7 @@ class WriteCollection(Write):
         self,
         key: str,
         write: Callable[[StoredCollection], tuple[Edit | None, Any]],
-        show: Callable[[StoredCollection], Any],
+        show: Callable[[StoredCollection], Any] | None,
         request: Any,
         response_type: Callable[[], Any],
         idempotent: bool,
@@ -252,7 +252,7 @@ class WriteCollection(Write):
         self.write = write
         """Returns the edit, None if nothing changes, and the response."""
         self.show = show
-        """Builds the response for a write that is skipped."""
+        """Builds the response for a write that is skipped; None if that is an empty one."""
         self.is_pop = False
         """Whether the response has the only copy of removed elements, so that it must fit into its
         message."""
@@ -273,11 +273,12 @@ class WriteCollection(Write):
         self.if_present = if_present
         """Whether the collection must exist."""
 
+    def skipped_response(self, stored: StoredCollection) -> Any:
+        return self.response_type() if self.show is None else self.show(stored)
+
 
 KeyWrite: TypeAlias = Set | Delete | Touch | Increment | RateLimit | WriteCollection
 Operation: TypeAlias = Get | Release | Renew | ReadCollection | KeyWrite
-NO_WRITES: Final = (Get, Release, Renew, ReadCollection)
-"""Operations that change no entry."""
 
 
 class GetResult(Record):
@@ -336,10 +337,10 @@ class DeleteResult(Record):
         self.version = version
 
 
-@dataclass(slots=True)
-class TouchResult:
-    touched: bool
-    version: int = 0
+class TouchResult(Record):
+    def __init__(self, touched: bool, version: int = 0) -> None:
+        self.touched = touched
+        self.version = version
 
 
 class IncrementResult(Record):
@@ -550,14 +551,14 @@ def is_read_modify_write(operation: Operation) -> bool:
         return operation.if_absent or operation.if_present or operation.if_version > 0
     if isinstance(operation, Delete):
         return operation.if_version > 0
-    return not isinstance(operation, NO_WRITES)
+    return isinstance(operation, Write)
 
 
 def keys_of(operations: Sequence[Operation]) -> list[str]:
     """Returns the keys that the operations read or write, each once per operation."""
     keys: list[str] = []
     for operation in operations:
-        if isinstance(operation, ReadCollection):
+        if isinstance(operation, ReadCollection) and operation.others:
             keys.extend(dict.fromkeys([operation.key, *operation.others]))
         else:
             keys.append(operation.key)

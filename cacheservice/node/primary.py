@@ -24,7 +24,6 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.operations import (
-    NO_WRITES,
     Change,
     CollectionRead,
     CollectionWritten,
@@ -38,6 +37,7 @@ from cacheservice.node.operations import (
     Result,
     Set,
     SetResult,
+    Write,
     WriteCollection,
     is_read_modify_write,
     keys_of,
@@ -87,13 +87,12 @@ class Primary:
         refusal = self._ownership.refusal()
         if self._clock.now_ms() >= budget.deadline:
             refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
-        omitted: frozenset[int] = frozenset()
-        sizes = [0]
-        if len(operations) > 1:
-            sizes = self._shard.sizes(operations)
+        omitted: set[int] = set()
+        sizes = self._shard.sizes(operations) if len(operations) > 1 else [0]
+        if any(sizes):
             # A pop usually returns a small part of its list, so it counts only once its turn has come.
             reads = [0 if is_pop(each) else size for each, size in zip(operations, sizes, strict=True)]
-            omitted = frozenset(overflowing_positions(reads, self._shard.max_response_bytes))
+            omitted = set(overflowing_positions(reads, self._shard.max_response_bytes))
         room = response_limit(operations, self._shard.max_response_bytes) - ROW_BYTES * len(operations)
         used = 0
         is_full = False
@@ -236,13 +235,11 @@ class Primary:
         return is_plain and self._shard.namespaces.of(operation.key).is_async
 
     def _needs_confirmation(self, operation: Operation, result: Result) -> bool:
-        if isinstance(result, Unavailable):
-            return False
         if self._ownership.is_strict(operation.key):
-            return True
+            return not isinstance(result, Unavailable)
         if isinstance(result, GetResult):
             return result.lease is not None and self._ownership.needs_replication
-        if isinstance(result, CacheServiceError):
+        if isinstance(operation, ReadCollection) or isinstance(result, CacheServiceError):
             return False
         if isinstance(operation, (Renew, Release, Set, WriteCollection)) and operation.lease_token:
             return self._ownership.needs_replication
@@ -257,8 +254,8 @@ class Primary:
         acks: Acks,
     ) -> list[Result]:
         """Updates the results at `positions` with the outcome of their commit."""
-        for position, outcome in zip(positions, acks, strict=True):
-            operation = operations[position]
+        for index, position in enumerate(positions):
+            operation, outcome = operations[position], acks[index]
             ack = (
                 _contested() if self._ownership.is_contested and is_read_modify_write(operation) else outcome
             )
@@ -280,10 +277,10 @@ class Primary:
             owners = len(self._peers.view.ring.owners(key, operation.min_replicas))
             if owners < operation.min_replicas:
                 raise _too_few_replicas(operation, owners, "was not written, since it could only be")
-        if shard.journal is not None and not isinstance(operation, NO_WRITES):
+        if shard.journal is not None and isinstance(operation, Write):
             shard.journal.check(key)
         result, change = shard.apply(operation)
-        if change is None and shard.tombstones.is_retaining and not isinstance(operation, NO_WRITES):
+        if change is None and shard.tombstones.is_retaining and isinstance(operation, Write):
             shard.block_restore(key)
         return result, change
 

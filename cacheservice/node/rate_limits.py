@@ -11,7 +11,7 @@ arithmetic is exact at any rate.
 from __future__ import annotations
 
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Final
 
 from cacheservice.node.collections.encoding import wrong_kind
 from cacheservice.node.operations import RateLimit, RateLimitResult
@@ -21,11 +21,12 @@ _VALUE: Final = Struct(">4sIQI")
 """Magic, limit, period in milliseconds, and the ticks by which the expiry was rounded up."""
 
 
-class Bucket(NamedTuple):
+class Bucket:
     """The entry of a bucket that is not full."""
 
-    value: bytes
-    ttl_ms: int
+    def __init__(self, value: bytes, ttl_ms: int) -> None:
+        self.value = value
+        self.ttl_ms = ttl_ms
 
 
 def take_tokens(operation: RateLimit, bucket: Bucket | None) -> tuple[RateLimitResult, Bucket | None]:
@@ -39,7 +40,8 @@ def take_tokens(operation: RateLimit, bucket: Bucket | None) -> tuple[RateLimitR
     ttl_ms = _divide_up(used, limit)
     result = RateLimitResult(not excess, (capacity - used) // period_ms, _divide_up(excess, limit), ttl_ms)
     after = Bucket(_VALUE.pack(_MAGIC, limit, period_ms, ttl_ms * limit - used), ttl_ms)
-    return result, after if operation.cost and after != bucket else None
+    has_changed = bucket is None or bucket.ttl_ms != ttl_ms or bucket.value != after.value
+    return result, after if operation.cost and has_changed else None
 
 
 def refill_ms(operation: RateLimit) -> int:

@@ -165,6 +165,7 @@ class Ownership:
         self.is_contested = configuration.volatile.is_contested
         has_replicas = ring.failure_domain_count > 1 and (ring.replication_factor > 1 or self._any_strict)
         self.needs_replication = has_replicas or self.is_minority or not self.is_stable
+        self._shard.makes_deltas = self.needs_replication
 
     def ring_epoch(self) -> int:
         """Returns the epoch of the ring that gossip gives, by which clients route."""

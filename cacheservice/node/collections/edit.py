@@ -12,6 +12,8 @@ Part: TypeAlias = bytes | Span
 
 SPAN_BYTES: Final = 12
 """Upper estimate of the wire overhead of one span and its insert, in bytes."""
+_VIEWED_BYTES: Final = 4096
+"""Size of a span from which a memoryview of it is cheaper than a copy."""
 
 
 class Edit:
@@ -27,13 +29,22 @@ class Edit:
     @property
     def size(self) -> int:
         """Size of the new value in bytes."""
-        return sum([len(part) if isinstance(part, bytes) else part[1] - part[0] for part in self.parts])
+        size = 0
+        for part in self.parts:
+            size += len(part) if isinstance(part, bytes) else part[1] - part[0]
+        return size
 
-    def value(self, *first: bytes) -> bytes:
-        """Builds the new value, prefixed by `first`, copying each byte once."""
-        view = memoryview(self._old)
-        rest = [part if isinstance(part, bytes) else view[part[0] : part[1]] for part in self.parts]
-        return b"".join([*first, *rest])
+    def value(self, head: bytes = b"") -> bytes:
+        """Builds the new value, prefixed by `head`. Large spans are copied only once."""
+        old = self._old
+        pieces: list[bytes | memoryview] = [head]
+        for part in self.parts:
+            if isinstance(part, bytes):
+                pieces.append(part)
+            else:
+                start, end = part
+                pieces.append(old[start:end] if end - start < _VIEWED_BYTES else memoryview(old)[start:end])
+        return b"".join(pieces)
 
 
 class Patch:
@@ -102,8 +113,10 @@ def spliced(column: Span, width: int, cuts: list[Cut], new: bytes) -> list[Part]
     parts: list[Part] = []
     row = used = 0
     for start, stop, added in cuts:
-        parts.append((first + row * width, first + start * width))
-        parts.append(new[used * width : (used + added) * width])
+        if row < start:
+            parts.append((first + row * width, first + start * width))
+        if added:
+            parts.append(new[used * width : (used + added) * width])
         used += added
         row = stop
     parts.append((first + row * width, end))
@@ -133,7 +146,7 @@ def alters(cuts: list[Cut]) -> bool:
 
 def growth(cuts: list[Cut]) -> int:
     """Returns the number of rows that the cuts insert minus the number that they remove."""
-    return sum([added - stop + start for start, stop, added in cuts])
+    return sum(added - stop + start for start, stop, added in cuts)
 
 
 def trim_to(cuts: list[Cut], new: list[NewRow], size: int, keep: int) -> tuple[list[Cut], list[NewRow]]:
@@ -141,8 +154,8 @@ def trim_to(cuts: list[Cut], new: list[NewRow], size: int, keep: int) -> tuple[l
 
     Returns the new cuts and rows to insert. A negative `keep` keeps the first -keep rows; 0 keeps all.
     """
-    excess = size + growth(cuts) - abs(keep)
-    if not keep or excess <= 0:
+    excess = size + growth(cuts) - abs(keep) if keep else 0
+    if excess <= 0:
         return cuts, new
     if keep > 0:
         cuts, dropped = _without_first(cuts, excess)

@@ -12,11 +12,11 @@ bytes, so that replicas can be compared.
 from __future__ import annotations
 
 from struct import Struct
-from sys import byteorder
 from typing import Final
 
 from cacheservice.errors import CollectionTooLarge, WrongKind
 from cacheservice.limits import MAX_COLLECTION_ELEMENTS
+from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint16_at, uint32_at
 from cacheservice.node.collections.strings import NO_STRINGS
 
 SORTED_SET: Final = 0xF5
@@ -25,10 +25,13 @@ LIST: Final = 0xF7
 SET: Final = 0xF8
 """The first byte of each kind of collection. No UTF-8 text begins with any of the four."""
 
-ENCODING_VERSION: Final = 1 if byteorder == "little" else 129
+ENCODING_VERSION: Final = 1 if IS_LITTLE_ENDIAN else 129
 """Version of the encoding. Numbers use native byte order, so that columns can be read in place."""
 
 HEADER: Final = Struct("=BBHI")
+_HEADER_BYTES: Final = HEADER.size
+_FLAGS_AT: Final = 2
+_COUNT_AT: Final = 4
 _NO_COLUMNS: Final = 2 * NO_STRINGS
 """The columns of an empty collection of any kind; at most two of them take up space."""
 
@@ -37,7 +40,12 @@ _NAMES: Final[dict[int, str]] = {SORTED_SET: "sorted_set", HASH: "hash", LIST: "
 
 def count_in(packed: bytes, start: int) -> int:
     """Returns the number of elements of the collection at offset `start`; 0 if the data ends there."""
-    return int(HEADER.unpack_from(packed, start)[3]) if start < len(packed) else 0
+    return uint32_at(packed, start + _COUNT_AT) if start < len(packed) else 0
+
+
+def has_expiring_fields(packed: bytes, start: int) -> bool:
+    """Whether the data at offset `start` is a hash with a column of expiry times."""
+    return start < len(packed) and packed[start] == HASH and uint16_at(packed, start + _FLAGS_AT) > 0
 
 
 def kind_at(packed: bytes, start: int) -> str:
@@ -63,10 +71,11 @@ def parse_header(packed: bytes, start: int, kind: int) -> tuple[bytes, int, int,
     if start == len(packed):
         return _NO_COLUMNS, 0, 0, 0
     found = form = 0
-    if len(packed) >= start + HEADER.size:
-        found, form, flags, count = HEADER.unpack_from(packed, start)
+    if len(packed) >= start + _HEADER_BYTES:
+        found, form = packed[start], packed[start + 1]
         if found == kind and form == ENCODING_VERSION:
-            return packed, start + HEADER.size, flags, count
+            flags, count = uint16_at(packed, start + _FLAGS_AT), uint32_at(packed, start + _COUNT_AT)
+            return packed, start + _HEADER_BYTES, flags, count
     if found == kind:
         name = _describe_kind(_NAMES[kind])
         raise WrongKind(

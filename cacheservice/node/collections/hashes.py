@@ -80,8 +80,8 @@ class PackedHash:
 
     def get(self, fields: Collection[bytes]) -> dict[bytes, ExpiringValue]:
         """Returns the value and expiry of each requested field that exists. O(log n) for each."""
-        rows = zip(fields, self._fields.search(fields), strict=True)
-        return {field: stored for field, row in rows if (stored := self._at(row)) is not None}
+        rows = self._find(fields)
+        return {field: stored for field, row in rows.items() if (stored := self._at(row)) is not None}
 
     def items(self) -> list[tuple[bytes, ExpiringValue]]:
         """Returns the fields, ascending by their bytes. O(n)."""
@@ -100,7 +100,7 @@ class PackedHash:
         """
         rows = self._find(fields)
         new = [field for field, row in rows.items() if self._at(row) is None]
-        written = {field: fields[field] for field in (new if if_absent else fields)}
+        written = {field: fields[field] for field in new} if if_absent else fields
         return self._edit(rows, written), len(new)
 
     def increment(self, deltas: Mapping[bytes, int], initial: int = 0) -> tuple[Edit | None, list[int]]:
@@ -125,7 +125,8 @@ class PackedHash:
 
     def _find(self, fields: Collection[bytes]) -> dict[bytes, int]:
         """Returns the row of each field, or the complement (~) of its insertion point if it is absent."""
-        return dict(zip(fields, self._fields.search(fields), strict=True))
+        rows = self._fields.search(fields)
+        return {field: rows[index] for index, field in enumerate(fields)}
 
     def _at(self, row: int) -> ExpiringValue | None:
         """Returns the value and expiry in the row; None if `row` is negative or the field has expired."""
@@ -139,7 +140,7 @@ class PackedHash:
             return []
         return [row for row, time in enumerate(self._expires) if time <= self._now]
 
-    def _edit(self, rows: Mapping[bytes, int], written: Mapping[bytes, ExpiringValue | None]) -> Edit | None:
+    def _edit(self, rows: dict[bytes, int], written: Mapping[bytes, ExpiringValue | None]) -> Edit | None:
         """Returns the edit that sets the `written` fields, where None removes one. `rows` is from `_find`."""
         cuts: list[Cut] = []
         new: list[tuple[bytes, bytes, int]] = []
@@ -152,12 +153,14 @@ class PackedHash:
             start, stop = (row, row + 1) if row >= 0 else (~row, ~row)
             cuts.append((start, stop, 0 if stored is None else 1))
             if stored is not None:
-                new.append((field, *stored))
+                new.append((field, stored[0], stored[1]))
         if not cuts:
             return None
-        replaced = {start for start, stop, _ in cuts if start < stop}
-        cuts += [(row, row + 1, 0) for row in self._expired() if row not in replaced]
-        return self._spliced(merged(cuts), sorted(new))
+        if expired := self._expired():
+            replaced = {start for start, stop, _ in cuts if start < stop}
+            cuts += [(row, row + 1, 0) for row in expired if row not in replaced]
+        new.sort()
+        return self._spliced(merged(cuts), new)
 
     def _spliced(self, cuts: list[Cut], new: list[tuple[bytes, bytes, int]]) -> Edit:
         size = self._count + growth(cuts)
@@ -171,7 +174,7 @@ class PackedHash:
 
     def _spliced_expires(self, cuts: list[Cut], new: list[int]) -> bytes:
         """Returns the column of expiry times after the cuts; empty if no field expires."""
-        if self._expires is None and set(new) <= {NEVER}:
+        if self._expires is None and new.count(NEVER) == len(new):
             return b""
         old = _NEVER_PACKED * self._count if self._expires is None else self._expires.tobytes()
         column = Edit(old, spliced((0, len(old)), TIME_BYTES, cuts, array("Q", new).tobytes())).value()

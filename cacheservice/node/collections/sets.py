@@ -57,8 +57,8 @@ class PackedSet:
     def add(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
         """Adds these members. Returns the edit, and how many are new. O(log n) for each."""
         wanted = sorted(set(members))
-        rows = zip(self._members.search(wanted), wanted, strict=True)
-        absent = [(~row, member) for row, member in rows if row < 0]
+        rows = self._members.search(wanted)
+        absent = [(~row, wanted[index]) for index, row in enumerate(rows) if row < 0]
         cuts = merged([(place, place, 1) for place, _ in absent])
         return self._edit(cuts, [member for _, member in absent]), len(absent)
 

@@ -10,19 +10,21 @@ A row is an index into these columns, and so a rank: row 0 has the lowest score.
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Mapping
 from enum import IntEnum
 from math import inf, isinf, isnan
-from typing import Final, NamedTuple, TypeAlias, cast
+from struct import Struct
+from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
 
 from cacheservice.errors import CounterOverflow, FailedPrecondition
 from cacheservice.node.collections.edit import Cut, Edit, Part, alters, growth, merged, spliced, trim_to
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SORTED_SET, parse_header
+from cacheservice.node.collections.numbers import float64_at
 from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD, PackedStrings
 
 SCORE_BYTES: Final = 8
+_pack_score: Final = Struct("=d").pack
 _MAX_WHOLE: Final = 2.0**64
 """Integer scores below this are counts, ids or times, whose sums must be exact."""
 
@@ -72,14 +74,17 @@ class PackedSortedSet:
         fingerprints = scores + SCORE_BYTES * size
         self.size = size
         self._packed = packed
-        self._scores: memoryview[float] = memoryview(packed)[scores:fingerprints].cast("d")
+        self._scores = scores
         self._fingerprints = fingerprints
         self._members = PackedStrings(packed, fingerprints + size, size)
 
     def scores_of(self, members: Collection[bytes]) -> list[float | None]:
         """Returns the score of each member, None if it is absent. One lookup per member."""
-        scores = self._scores
-        return [None if row < 0 else scores[row] for row in self._find(members)]
+        return [None if row < 0 else self.score_at(row) for row in self._find(members)]
+
+    def score_at(self, rank: int) -> float:
+        """Returns the score of the member with this rank; 0 <= rank < size. O(1)."""
+        return float64_at(self._packed, self._scores + SCORE_BYTES * rank)
 
     def ranks_of(self, members: Collection[bytes], *, descending: bool = False) -> list[int | None]:
         """Returns the rank of each member, None if it is absent. One lookup per member.
@@ -123,8 +128,10 @@ class PackedSortedSet:
         """
         new: list[tuple[float, bytes]] = []
         cuts: list[Cut] = []
-        for (member, score), row in zip(scores.items(), self._find(scores), strict=True):
-            if _is_written(rule, None if row < 0 else self._scores[row], score):
+        rows = self._find(scores)
+        for index, member in enumerate(scores):
+            row, score = rows[index], scores[member]
+            if _is_written(rule, None if row < 0 else self.score_at(row), score):
                 new.append((score + 0.0, member))  # -0.0 becomes 0.0
                 if row >= 0:
                     cuts.append((row, row + 1, 0))
@@ -141,8 +148,8 @@ class PackedSortedSet:
         `keep` and the cost are as for `add`, but each member is found twice. Raises FailedPrecondition if an
         infinite score would meet its opposite, and CounterOverflow if a double cannot hold a sum.
         """
-        found = zip(deltas.items(), self.scores_of(deltas), strict=True)
-        scores = {member: _sum(score or 0.0, delta) for (member, delta), score in found}
+        old = self.scores_of(deltas)
+        scores = {member: _sum(old[index] or 0.0, deltas[member]) for index, member in enumerate(deltas)}
         return self.add(scores, keep=keep)[0], list(scores.values())
 
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
@@ -171,10 +178,10 @@ class PackedSortedSet:
         if not size:
             return Edit(b"", [])
         members = [member for _, member in new]
-        scores = array("d", [score for score, _ in new]).tobytes()
+        scores = b"".join([_pack_score(score) for score, _ in new])
         middle = self._fingerprints
         parts: list[Part] = [HEADER.pack(SORTED_SET, ENCODING_VERSION, 0, size)]
-        parts += spliced((middle - SCORE_BYTES * old, middle), SCORE_BYTES, cuts, scores)
+        parts += spliced((self._scores, middle), SCORE_BYTES, cuts, scores)
         parts += spliced(
             (middle, middle + old), 1, cuts, bytes([fingerprint_of(member) for member in members])
         )
@@ -198,20 +205,30 @@ class PackedSortedSet:
 
     def _place(self, score: float, member: bytes) -> int:
         """Returns the row before which the member belongs."""
-        scores = self._scores
-        first = bisect_left(scores, score)
-        if first == self.size or scores[first] != score:
+        first = self._bisect(score, 0, after_equal=False)
+        if first == self.size or self.score_at(first) != score:
             return first
-        return self._members.place(member, first, bisect_right(scores, score, first))
+        return self._members.place(member, first, self._bisect(score, first, after_equal=True))
+
+    def _bisect(self, score: float, low: int, *, after_equal: bool) -> int:
+        """Returns the insertion point of `score` in the rows from `low` on, before or after equal scores."""
+        high = self.size
+        while low < high:
+            middle = (low + high) // 2
+            found = self.score_at(middle)
+            if found < score or (after_equal and found == score):
+                low = middle + 1
+            else:
+                high = middle
+        return low
 
     def _ranks(self, start: int, stop: int | None, descending: bool) -> range:
         rows = range(self.size)
         return (rows[::-1] if descending else rows)[start:stop]
 
     def _between(self, scores: ScoreRange) -> range:
-        start = (bisect_right if scores.without_low else bisect_left)(self._scores, scores.low)
-        stop = (bisect_left if scores.without_high else bisect_right)(self._scores, scores.high, start)
-        return range(start, stop)
+        start = self._bisect(scores.low, 0, after_equal=scores.without_low)
+        return range(start, self._bisect(scores.high, start, after_equal=not scores.without_high))
 
     def _read(self, rows: range, scored: bool = True) -> Scored:
         """Returns the members in `rows` (step 1 or -1) and, if `scored`, their scores."""
@@ -219,7 +236,8 @@ class PackedSortedSet:
         if descending:
             start, stop = stop + 1, start + 1
         members = self._members.slice(start, stop)
-        scores = cast("list[float]", self._scores[start:stop].tolist()) if scored else []
+        first, end = self._scores + SCORE_BYTES * start, self._scores + SCORE_BYTES * stop
+        scores = array("d", self._packed[first:end]).tolist() if scored else []
         if descending:
             members.reverse()
             scores.reverse()

@@ -16,8 +16,9 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.node.collections.edit import Part
-from cacheservice.node.collections.encoding import HASH
+from cacheservice.node.collections.encoding import has_expiring_fields
 from cacheservice.node.collections.hashes import PackedHash
+from cacheservice.node.collections.numbers import uint16_at
 from cacheservice.store import Entry
 
 MAX_IDS: Final = 1_000
@@ -26,10 +27,11 @@ ID_SECONDS: Final = 60
 """How long the request id of a write is remembered."""
 
 _COUNT: Final = Struct("=H")
+_COUNT_BYTES: Final = _COUNT.size
 _DIGEST: Final = Struct("=Q")
 _TIME: Final = Struct("=I")
 _ID_BYTES: Final = _DIGEST.size + _TIME.size
-MAX_IDS_BYTES: Final = _COUNT.size + _ID_BYTES * MAX_IDS
+MAX_IDS_BYTES: Final = _COUNT_BYTES + _ID_BYTES * MAX_IDS
 """Maximum size of a collection's request ids, which do not count towards its size limit."""
 NO_IDS: Final = _COUNT.pack(0)
 """Prefix of a stored collection without request ids."""
@@ -39,7 +41,7 @@ def start_of(packed: bytes, value_start: int) -> int:
     """Returns the offset of the encoded collection, after the request ids; len(packed) if it is empty."""
     if value_start == len(packed):
         return value_start
-    return value_start + _COUNT.size + _ID_BYTES * int(_COUNT.unpack_from(packed, value_start)[0])
+    return value_start + _COUNT_BYTES + _ID_BYTES * uint16_at(packed, value_start)
 
 
 def find_id(packed: bytes, start: int, end: int, digest: int) -> int:
@@ -53,7 +55,9 @@ def find_id(packed: bytes, start: int, end: int, digest: int) -> int:
 
 
 def _has_rows(packed: bytes, start: int, now: int) -> bool:
-    return start < len(packed) and (packed[start] != HASH or PackedHash(packed, start, now=now).has_fields())
+    if has_expiring_fields(packed, start):
+        return PackedHash(packed, start, now=now).has_fields()
+    return start < len(packed)
 
 
 class StoredCollection:
@@ -89,7 +93,7 @@ class StoredCollection:
         """Time until the entry expires; 0 for never."""
         self.random = random
         """Random number generator for operations that sample members."""
-        self._ids = min(value_start + _COUNT.size, self.start)
+        self._ids = min(value_start + _COUNT_BYTES, self.start)
 
     def is_duplicate(self, request_id: bytes) -> bool:
         """Whether a write with this request id was applied recently, so that a retry must be skipped."""
@@ -129,7 +133,7 @@ def expire_with_fields(entry: Entry, packed: bytes, start: int, now: int, wall_m
     collections do not otherwise use, and which travels with the entry.
     """
     entry.load_ms = 0
-    if start == len(packed) or packed[start] != HASH:
+    if not has_expiring_fields(packed, start):
         return False
     ttl_ms = PackedHash(packed, start, now=wall_ms).longest_ttl_ms()
     if not ttl_ms or 0 < entry.expires <= now + ttl_ms:

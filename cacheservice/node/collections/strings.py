@@ -12,23 +12,26 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Collection
-from itertools import accumulate
 from operator import le
 from struct import Struct
 from sys import byteorder
 from typing import Final
 
 from cacheservice.node.collections.edit import Cut, Part, spliced
+from cacheservice.node.collections.numbers import uint32_at
 
-_WIDTH: Final = Struct("=I")
+_pack_uint32: Final = Struct("=I").pack
+_ZERO: Final = bytes(4)
+_WIDTH_BYTES: Final = 4
 _OFFSET_BYTES: Final = 4
 _LANES: Final = 4096
+_LANES_BYTES: Final = _OFFSET_BYTES * _LANES
 _ONES: Final = int.from_bytes((1).to_bytes(_OFFSET_BYTES, byteorder) * _LANES, byteorder)
 """A column of ones as a single number. n times this number adds n to each offset of a column at once."""
 
 BULK_LOOKUP_THRESHOLD: Final = 64
 """For this many lookups or more, it is faster to unpack all strings first."""
-NO_STRINGS: Final = bytes(_WIDTH.size + _OFFSET_BYTES)
+NO_STRINGS: Final = bytes(_WIDTH_BYTES + _OFFSET_BYTES)
 """An empty sequence."""
 
 
@@ -38,36 +41,37 @@ class PackedStrings:
     __slots__ = ("_buffer", "_count", "_data", "_offsets", "_width", "end")
 
     def __init__(self, buffer: bytes, start: int, count: int) -> None:
-        width: int = _WIDTH.unpack_from(buffer, start)[0]
-        data = start + _WIDTH.size
+        width = uint32_at(buffer, start)
+        data = start + _WIDTH_BYTES
         self._buffer = buffer
         self._count = count
         self._width = width
-        self._offsets: memoryview[int] | None = None
+        self._offsets = data
+        """Where the column of offsets begins in the buffer, if the width is 0."""
         if width:
             self.end = data + width * count
             """Offset in the buffer after the last string."""
         else:
-            offsets = memoryview(buffer)[data : data + _OFFSET_BYTES * (count + 1)].cast("I")
             data += _OFFSET_BYTES * (count + 1)
-            self._offsets = offsets
-            self.end = data + offsets[count]
+            self.end = data + uint32_at(buffer, data - _OFFSET_BYTES)
         self._data = data
 
     def __getitem__(self, row: int) -> bytes:
         """Returns the string in `row`; 0 <= row < count. O(1)."""
-        offsets, start = self._offsets, self._data
-        if offsets is None:
+        buffer, start = self._buffer, self._data
+        if self._width:
             start += self._width * row
-            return self._buffer[start : start + self._width]
-        return self._buffer[start + offsets[row] : start + offsets[row + 1]]
+            return buffer[start : start + self._width]
+        place = self._offsets + _OFFSET_BYTES * row
+        return buffer[start + uint32_at(buffer, place) : start + uint32_at(buffer, place + _OFFSET_BYTES)]
 
     def slice(self, start: int, stop: int) -> list[bytes]:
         """Returns the strings in these rows; 0 <= start <= stop <= count. O(stop - start)."""
-        buffer, offsets, data, width = self._buffer, self._offsets, self._data, self._width
-        if offsets is None:
+        buffer, first, data, width = self._buffer, self._offsets, self._data, self._width
+        if width:
             return [buffer[data + width * row : data + width * (row + 1)] for row in range(start, stop)]
-        ends: list[int] = offsets[start : stop + 1].tolist()
+        column = buffer[first + _OFFSET_BYTES * start : first + _OFFSET_BYTES * (stop + 1)]
+        ends: list[int] = array("I", column).tolist()
         return [buffer[data + ends[row] : data + ends[row + 1]] for row in range(stop - start)]
 
     def place(self, string: bytes, low: int, high: int) -> int:
@@ -89,13 +93,12 @@ class PackedStrings:
         All rows must be in ascending order. O(log count) for each string.
         """
         count = self._count
-        if len(strings) >= BULK_LOOKUP_THRESHOLD:
-            stored = self.slice(0, count)
-            rows = [bisect_left(stored, string) for string in strings]
-        else:
-            rows = [self.place(string, 0, count) for string in strings]
-        pairs = zip(strings, rows, strict=True)
-        return [row if row < count and self[row] == string else ~row for string, row in pairs]
+        stored = self.slice(0, count) if len(strings) >= BULK_LOOKUP_THRESHOLD else None
+        rows: list[int] = []
+        for string in strings:
+            row = self.place(string, 0, count) if stored is None else bisect_left(stored, string)
+            rows.append(row if row < count and self[row] == string else ~row)
+        return rows
 
     def spliced(self, cuts: list[Cut], new: list[bytes]) -> list[Part]:
         """Replaces row ranges by the `new` strings; returns the edit's parts. At least one must remain.
@@ -104,35 +107,38 @@ class PackedStrings:
         """
         width = self._width if self._count else len(new[0])
         if width and not [string for string in new if len(string) != width]:
-            return [_WIDTH.pack(width), *spliced((self._data, self.end), width, cuts, b"".join(new))]
+            return [_pack_uint32(width), *spliced((self._data, self.end), width, cuts, b"".join(new))]
         old, data = self._all_offsets(), self._data
         parts: list[Part] = []
-        ends: list[bytes | memoryview[int]] = [bytes(_OFFSET_BYTES)]
-        row = used = moved = 0
+        ends = [_ZERO]
+        row = used = moved = kept_from = 0
         for start, stop, added in cuts:
-            strings = new[used : used + added]
-            parts += ((data + old[row], data + old[start]), *strings)
-            ends.append(_shift_offsets(old[row + 1 : start + 1], moved))
-            new_ends = array("I", accumulate(map(len, strings), initial=old[start] + moved))
-            ends.append(memoryview(new_ends)[1:])
-            moved = new_ends[added] - old[stop]
+            kept_to = uint32_at(old, _OFFSET_BYTES * start)
+            parts.append((data + kept_from, data + kept_to))
+            ends.append(_shift_offsets(old[_OFFSET_BYTES * (row + 1) : _OFFSET_BYTES * (start + 1)], moved))
+            end = kept_to + moved
+            for index in range(used, used + added):
+                end += len(new[index])
+                parts.append(new[index])
+                ends.append(_pack_uint32(end))
+            kept_from = uint32_at(old, _OFFSET_BYTES * stop)
+            moved = end - kept_from
             used += added
             row = stop
-        parts.append((data + old[row], self.end))
-        ends.append(_shift_offsets(old[row + 1 :], moved))
+        parts.append((data + kept_from, self.end))
+        ends.append(_shift_offsets(old[_OFFSET_BYTES * (row + 1) :], moved))
         offsets = b"".join(ends)
         width = _common_width(offsets)
         if width:
-            return [_WIDTH.pack(width), *parts]
+            return [_pack_uint32(width), *parts]
         # The offsets before the first cut are unchanged.
-        same = _OFFSET_BYTES * (cuts[0][0] + 1) if self._count and self._offsets is not None else 0
-        start = data - _OFFSET_BYTES * (self._count + 1)
-        return [_WIDTH.pack(0), (start, start + same), offsets[same:], *parts]
+        same = _OFFSET_BYTES * (cuts[0][0] + 1) if self._count and not self._width else 0
+        return [_ZERO, (self._offsets, self._offsets + same), offsets[same:], *parts]
 
-    def _all_offsets(self) -> memoryview[int]:
-        if self._offsets is not None:
-            return self._offsets
-        return memoryview(array("I", range(0, self._width * self._count + 1, self._width)))
+    def _all_offsets(self) -> bytes:
+        if self._width:
+            return array("I", range(0, self._width * self._count + 1, self._width)).tobytes()
+        return self._buffer[self._offsets : self._data]
 
 
 def end_of(buffer: bytes, start: int, count: int) -> int:
@@ -140,10 +146,10 @@ def end_of(buffer: bytes, start: int, count: int) -> int:
 
     PackedStrings can then be created from them. O(1), but O(count) if their lengths differ.
     """
-    data = start + _WIDTH.size
+    data = start + _WIDTH_BYTES
     if data > len(buffer):
         return 0
-    width: int = _WIDTH.unpack_from(buffer, start)[0]
+    width = uint32_at(buffer, start)
     if width:
         return data + width * count
     column = buffer[data : data + _OFFSET_BYTES * (count + 1)]
@@ -155,22 +161,21 @@ def end_of(buffer: bytes, start: int, count: int) -> int:
     return data + len(column) + offsets[count]
 
 
-def _shift_offsets(offsets: memoryview[int], number: int) -> bytes | memoryview[int]:
-    """Adds the number to each offset."""
+def _shift_offsets(column: bytes, number: int) -> bytes:
+    """Adds the number to each offset of a column."""
     if not number:
-        return offsets
+        return column
     parts = []
-    for start in range(0, len(offsets), _LANES):
-        lanes = offsets[start : start + _LANES]
-        ones = _ONES >> 8 * _OFFSET_BYTES * (_LANES - len(lanes))
-        parts.append((int.from_bytes(lanes, byteorder) + number * ones).to_bytes(lanes.nbytes, byteorder))
+    for start in range(0, len(column), _LANES_BYTES):
+        lanes = column[start : start + _LANES_BYTES]
+        ones = _ONES >> 8 * (_LANES_BYTES - len(lanes))
+        parts.append((int.from_bytes(lanes, byteorder) + number * ones).to_bytes(len(lanes), byteorder))
     return b"".join(parts)
 
 
 def _common_width(column: bytes) -> int:
     """Returns the length that all strings in an offset column share; 0 if they differ or all are empty."""
-    offsets = memoryview(column).cast("I")
-    width, end = offsets[1], offsets[-1]
-    if not width or width * (len(offsets) - 1) != end:
+    width, end = uint32_at(column, _OFFSET_BYTES), uint32_at(column, len(column) - _OFFSET_BYTES)
+    if not width or width * (len(column) // _OFFSET_BYTES - 1) != end:
         return 0
     return width if column == array("I", range(0, end + 1, width)).tobytes() else 0

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from functools import cache
 from struct import Struct
 from typing import Final
 from zlib import crc32
@@ -404,7 +405,7 @@ def pack_result(result: Success) -> bytes:
         return _pack_result(b"r", result.version, result.remaining) + more
     assert isinstance(result, CollectionWritten)
     response: bytes = result.response.SerializeToString()
-    more = _COLLECTION.pack(result.outcome, _type_tag(result.response))
+    more = _COLLECTION.pack(result.outcome, _type_tag(result.response.__class__))
     return _pack_result(b"c", result.version, result.size) + more + response
 
 
@@ -431,11 +432,13 @@ def unpack_result(operation: Write, packed: bytes) -> Success:
     if kind == b"c" and isinstance(operation, WriteCollection):
         outcome, tag = _COLLECTION.unpack_from(packed, _RESULT.size)
         response = operation.response_type()
-        if tag == _type_tag(response):  # A caller that may only push must not see the elements of a pop.
+        # A caller that may only push must not see the elements of a pop.
+        if tag == _type_tag(response.__class__):
             response.ParseFromString(packed[_RESULT.size + _COLLECTION.size :])
             return CollectionWritten(response, CollectionOutcome(outcome), version, number)
     raise InvalidArgument.of("request_id", "unique for its key", "the id of another kind of write")
 
 
-def _type_tag(response: object) -> int:
-    return crc32(type(response).__name__.encode())
+@cache
+def _type_tag(response_type: type) -> int:
+    return crc32(response_type.__name__.encode())

@@ -55,7 +55,6 @@ from cacheservice.node.operations import (
     ReadCollection,
     Release,
     ReleaseResult,
-    Renew,
     RenewResult,
     Set,
     SetResult,
@@ -113,7 +112,8 @@ from cacheservice.store.bounds import MAX_LENT
 MAX_COLLECTION_BYTES: Final = 1024 * 1024
 """Default maximum size of a collection, in bytes."""
 _OMITTED = pack(Entry(b"", 0, 0))
-_HIT = int(GetOutcome.HIT)
+_NO_ID_PARTS: Final[list[Part]] = [NO_IDS]
+_HIT: Final = int(GetOutcome.HIT)
 
 
 class Shard:
@@ -146,6 +146,8 @@ class Shard:
         self.changes = ChangeFeed()
         self.journal: Journal | None = None
         """Buffers the shard's changes for the disk; None unless a namespace has a journal."""
+        self.makes_deltas = True
+        """Whether changes come with a `Change.delta`, which only replicas need."""
         self._clock = clock
         self._versions = HybridLogicalClock(clock)
         self.max_response_bytes = max_response_bytes
@@ -300,9 +302,9 @@ class Shard:
 
     def sizes(self, operations: Sequence[Operation]) -> list[int]:
         """Returns approximately how many bytes each of the operations would read, at most."""
-        now, peek = self._clock.now_ms(), self.store.peek
+        now = self._clock.now_ms()
         found = [
-            peek(each.key, now) if isinstance(each, (Get, Release)) or is_pop(each) else None
+            self.store.peek(each.key, now) if isinstance(each, (Get, Release)) or is_pop(each) else None
             for each in operations
         ]
         return self.compression.sizes(found)
@@ -341,7 +343,7 @@ class Shard:
         """
         if isinstance(operation, Write) and operation.request_id:
             return self._apply_once(operation)
-        result, change = self._execute(operation)
+        result, change = self._execute(operation, self._clock.now_ms())
         if change is not None and self.completions.histories:
             self._with_completions([change])
         return result, change
@@ -366,7 +368,7 @@ class Shard:
                     "the node cannot tell whether the first attempt of this write was executed"
                 )
             completions.admit_retry(operation, now)
-        result, change = self._execute(operation)
+        result, change = self._execute_write(operation, now)
         if change is None:
             if first_sent_at is None:
                 return result, None
@@ -389,36 +391,35 @@ class Shard:
                     _attach(change, self.completions.unchanged(change.key, self._clock.now_ms()))
         return changes
 
-    def _execute(self, operation: Operation) -> tuple[Success, Change | None]:
-        if isinstance(operation, ReadCollection):
-            return self._read_collection(operation), None
+    def _execute(self, operation: Operation, now: int) -> tuple[Success, Change | None]:
         if isinstance(operation, Write):
-            kind = DELETE if isinstance(operation, Delete) else WRITE
-            self._traffic.changed((operation.key,), kind, self._clock.now_ms())
-        match operation:
-            case Get():
-                return self.get(operation), None
-            case Set():
-                return self._set(operation)
-            case Delete():
-                return self._delete(operation)
-            case Touch():
-                return self._touch(operation)
-            case Increment():
-                return self._increment(operation)
-            case RateLimit():
-                return self._rate_limit(operation)
-            case Release():
-                return self._release(operation), None
-            case Renew(key, token):
-                lease_ms = self.namespaces.of(key).lease_ms
-                return RenewResult(self.leases.renew(key, token, lease_ms)), None
-            case WriteCollection():
-                return self._collections.write(operation)
+            return self._execute_write(operation, now)
+        if isinstance(operation, ReadCollection):
+            return self._read_collection(operation, now), None
+        if isinstance(operation, Get):
+            return self.get(operation), None
+        if isinstance(operation, Release):
+            return self._release(operation), None
+        lease_ms = self.namespaces.of(operation.key).lease_ms
+        return RenewResult(self.leases.renew(operation.key, operation.lease_token, lease_ms)), None
 
-    def _read_collection(self, operation: ReadCollection) -> CollectionRead:
-        result = self._collections.read(operation)
-        if self._traffic.sampled(1, now := self._clock.now_ms()):
+    def _execute_write(self, operation: KeyWrite, now: int) -> tuple[Success, Change | None]:
+        self._traffic.changed([operation.key], DELETE if isinstance(operation, Delete) else WRITE, now)
+        if isinstance(operation, WriteCollection):
+            return self._collections.write(operation, now)
+        if isinstance(operation, Set):
+            return self._set(operation, now)
+        if isinstance(operation, Delete):
+            return self._delete(operation, now)
+        if isinstance(operation, Increment):
+            return self._increment(operation, now)
+        if isinstance(operation, Touch):
+            return self._touch(operation, now)
+        return self._rate_limit(operation, now)
+
+    def _read_collection(self, operation: ReadCollection, now: int) -> CollectionRead:
+        result = self._collections.read(operation, now)
+        if self._traffic.sampled(1, now):
             outcome = GetOutcome.HIT if result.found else GetOutcome.MISS
             self._traffic.record((operation.key,), (outcome,), (0,), now)
         return result
@@ -476,9 +477,8 @@ class Shard:
             self._node_id,
         )
 
-    def _set(self, operation: Set) -> tuple[SetResult, Change | None]:
+    def _set(self, operation: Set, now: int) -> tuple[SetResult, Change | None]:
         key = operation.key
-        now = self._clock.now_ms()
         packed = self.store.peek(key, now)
         stored = version_of(packed) if packed is not None and _is_present(packed, now) else 0
         reason = self._rejection(operation, stored)
@@ -539,8 +539,7 @@ class Shard:
             return ReleaseResult(released)
         return ReleaseResult(released, self._result(outcome, self.compression.decompress(packed), now))
 
-    def _delete(self, operation: Delete) -> tuple[DeleteResult, Change | None]:
-        now = self._clock.now_ms()
+    def _delete(self, operation: Delete, now: int) -> tuple[DeleteResult, Change | None]:
         packed = self.store.peek(operation.key, now)
         stored = version_of(packed) if packed is not None else 0
         outcome = DeleteOutcome.DELETED if packed and _is_present(packed, now) else DeleteOutcome.NOT_FOUND
@@ -552,8 +551,7 @@ class Shard:
         self.remove(operation.key, version)
         return DeleteResult(outcome, version), Change(operation.key, version, None)
 
-    def _touch(self, operation: Touch) -> tuple[TouchResult, Change | None]:
-        now = self._clock.now_ms()
+    def _touch(self, operation: Touch, now: int) -> tuple[TouchResult, Change | None]:
         packed = self.store.peek(operation.key, now)
         entry = unpack(self.compression.decompress(packed)) if packed else None
         if entry is None or entry.absent or not entry.is_fresh(now):
@@ -579,8 +577,8 @@ class Shard:
             bound = f"{relation} at most the maximum time to live, {max_ttl_ms / 1_000:.15g} s"
             raise InvalidArgument.of(field, bound, f"{ttl_ms / 1_000:.15g} s")
 
-    def _rate_limit(self, operation: RateLimit) -> tuple[RateLimitResult, Change | None]:
-        key, now = operation.key, self._clock.now_ms()
+    def _rate_limit(self, operation: RateLimit, now: int) -> tuple[RateLimitResult, Change | None]:
+        key = operation.key
         self._check_exact_ttl(key, refill_ms(operation), "burst", "refilled in")
         current = self._fresh_entry(key, now)
         result, bucket = take_tokens(
@@ -591,8 +589,7 @@ class Shard:
         result.version = self._versions.next()
         return result, self._write(key, Entry(bucket.value, result.version, now, now + bucket.ttl_ms))
 
-    def _increment(self, operation: Increment) -> tuple[IncrementResult, Change | None]:
-        now = self._clock.now_ms()
+    def _increment(self, operation: Increment, now: int) -> tuple[IncrementResult, Change | None]:
         current = self._fresh_entry(operation.key, now)
         if current is None and operation.if_present:
             return IncrementResult(0, 0), None
@@ -799,7 +796,7 @@ class Shard:
     def confirmation(self, key: str) -> Change:
         """Returns a change that has replicas confirm the key's state; the value follows if they lack it."""
         change = self.state_of(key)
-        if change.size:
+        if self.makes_deltas and change.size:
             change.delta = Change(
                 key, change.version, None, kind=CHECK, completions=change.completions, lease=change.lease
             )
@@ -986,24 +983,23 @@ class Collections:
         self._max_bytes = max_bytes
         self._expires = expires
 
-    def read(self, operation: ReadCollection) -> CollectionRead:
+    def read(self, operation: ReadCollection, now: int) -> CollectionRead:
         """Executes a read of one or more collections. Raises WrongKind if a key holds another data type."""
-        now = self._clock.now_ms()
         store = self._shard.store
         stored = [self._open(store.get(operation.key, now), now)]
-        stored += [self._open(store.get(key, now), now) for key in operation.others]
+        if operation.others:
+            stored += [self._open(store.get(key, now), now) for key in operation.others]
         response, size = operation.read(stored)
         result = CollectionRead(response, size, any(one.version for one in stored))
         if operation.for_copy and result.found:
             result.copy_ttl_ms = _next_expiry_ms(stored[0])
         return result
 
-    def write(self, operation: WriteCollection) -> tuple[CollectionWritten, Change | None]:
+    def write(self, operation: WriteCollection, now: int) -> tuple[CollectionWritten, Change | None]:
         """Executes a write to a collection; returns its result, and the change to replicate, if any.
 
         Raises InvalidArgument, WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed nothing.
         """
-        now = self._clock.now_ms()
         if operation.renews and not operation.ttl_ms and not self._expires(operation.key, 0, now):
             bound = "above 0 to renew a time to live, unless the namespace has a default"
             raise InvalidArgument.of("terms.ttl_seconds", bound, "0")
@@ -1011,13 +1007,13 @@ class Collections:
         stored = self._open(packed, now)
         skipped = self._rejection(operation, stored)
         if skipped is CollectionOutcome.CONFLICT and not stored.version:
-            written = self._unchanged_result(operation.show(stored), skipped, stored)
+            written = self._unchanged_result(operation.skipped_response(stored), skipped, stored)
             if packed is not None and is_absent(packed):
                 # The negative entry says that the origin has no elements, which may no longer be true.
                 return written, self._remove(operation.key)
             return written, self._write_to_missing(operation, stored, now)
         if skipped is not None:
-            return self._unchanged_result(operation.show(stored), skipped, stored), None
+            return self._unchanged_result(operation.skipped_response(stored), skipped, stored), None
         if operation.lease_token:
             stored = self._open(None, now)
         edit, response = operation.write(stored)
@@ -1034,7 +1030,7 @@ class Collections:
         check_size(edit.size, self._max_bytes)
         ids = stored.ids_with(operation.idempotency_key)
         if edit.parts or ids:
-            change, size = self._put(operation, stored, [*(ids or [NO_IDS]), *edit.parts], now)
+            change, size = self._put(operation, stored, (ids or _NO_ID_PARTS) + edit.parts, now)
             return CollectionWritten(
                 response, CollectionOutcome.DONE, change.version if size else 0, size
             ), change
@@ -1110,9 +1106,9 @@ class Collections:
             self._shard.check_headroom(key, packed)
         self._shard.put(key, version, packed)
         change = Change(key, version, packed)
-        if stored.entry_version:
+        if stored.entry_version and self._shard.makes_deltas:
             patch = Patch.of(stored.entry_version, parts, stored.value_start)
-            if patch.size < edit.size // 2:
+            if patch.size < (len(packed) - len(head)) // 2:
                 change.delta = Change(key, version, head, patch)
         return change, size
 
@@ -1188,4 +1184,4 @@ def _outcome_of(packed: bytes | None, now: int) -> GetOutcome:
 
 def _is_present(packed: bytes, now: int) -> bool:
     """Whether an entry returned by the store counts as present for conditional operations."""
-    return _outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.STALE)
+    return is_plain(packed) or _outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.STALE)

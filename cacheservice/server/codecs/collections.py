@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence
 from operator import methodcaller
 from typing import Any, Final, TypeAlias
 
@@ -30,6 +30,7 @@ from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.wire import to_status
 
 _MISSING: Final = (GetOutcome.MISS, GetOutcome.ABSENT)
+_RULES: Final = {int(rule): rule for rule in AddRule}
 
 
 class MemberValues:
@@ -111,7 +112,7 @@ def response(result: CollectionRead | CollectionWritten, ring_epoch: int = 0) ->
 def _complete(response: Any, result: CollectionRead | CollectionWritten) -> None:
     if isinstance(result, CollectionWritten):
         state = response.state
-        state.outcome = result.outcome.value
+        state.outcome = result.outcome
         state.version = result.version
         state.size = result.size
         state.replicas = result.replicas
@@ -124,11 +125,9 @@ def _complete(response: Any, result: CollectionRead | CollectionWritten) -> None
 
 
 def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
-    _check_length("members", request.members)
-    scores = {_name("members", one.member): _score("members", one.score) for one in request.members}
-    if request.rule not in pb.ScoreRule.values():
-        raise InvalidArgument.of("rule", "a ScoreRule, 0 to 4", str(request.rule))
-    rule, keep = AddRule(request.rule), _keep(request)
+    members = _elements("members", request.members)
+    scores = {_name("members", one.member): _score("members", one.score) for one in members}
+    rule, keep = _rule(request.rule), _keep(request)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
         edit, added, changed = _sorted_set(stored).add(scores, rule, keep=keep)
@@ -214,22 +213,22 @@ def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
 
     def read(stored: StoredCollection) -> tuple[Any, int]:
         found = _sorted_set(stored)
-        rows = zip(found.scores_of(members), found.ranks_of(members), strict=True)
-        scores = [
-            pb.MemberScore() if score is None else pb.MemberScore(found=True, score=score, rank=rank or 0)
-            for score, rank in rows
-        ]
-        response = pb.SortedSetScoresResponse(scores=scores, size=found.size, version=stored.version)
+        response = pb.SortedSetScoresResponse()
+        response.size, response.version = found.size, stored.version
+        scores = response.scores
+        for rank in found.ranks_of(members):
+            score = scores.add()
+            if rank is not None:
+                score.found, score.score, score.rank = True, found.score_at(rank), rank
         return response, 2 * ROW_BYTES * len(members)
 
     return _read(request, read)
 
 
 def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
-    _check_length("fields", request.fields)
     fields = {
         _name("fields", field.name): (field.value, milliseconds("fields.ttl_seconds", field.ttl_seconds))
-        for field in request.fields
+        for field in _elements("fields", request.fields)
     }
     if_absent = request.if_absent
 
@@ -245,18 +244,21 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
 
 
 def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
-    wanted = _names("names", request.names) if request.names else None
+    wanted = _names("names", request.names)
 
     def read(stored: StoredCollection) -> tuple[Any, int]:
         found, now = _hash(stored), stored.now
-        fields, size = [], 0
-        for name, content in found.items() if wanted is None else found.get(wanted).items():
+        response: Any = pb.HashGetResponse()
+        response.size, response.version = found.size, stored.version
+        fields, size = response.fields, 0
+        for name, content in found.get(wanted).items() if wanted else found.items():
             value, expires = content
-            text: Any = name
-            left = 0.0 if expires == NEVER else (expires - now) / 1_000
-            fields.append(pb.HashField(name=text, value=value, ttl_seconds=left))
+            field = fields.add()
+            field.name, field.value = name, value
+            if expires != NEVER:
+                field.ttl_seconds = (expires - now) / 1_000
             size += 2 * ROW_BYTES + len(name) + len(value)
-        return pb.HashGetResponse(fields=fields, size=found.size, version=stored.version), size
+        return response, size
 
     return _read(request, read)
 
@@ -286,13 +288,13 @@ def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
 
 
 def _list_push(request: pb.ListPushRequest) -> WriteCollection:
-    _check_length("elements", request.elements)
-    elements, keep, at_front = list(request.elements), request.keep_newest, request.at_front
+    elements = _elements("elements", request.elements)
+    keep, at_front = request.keep_newest, request.at_front
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
         found = _list(stored)
-        push = found.push_front if at_front else found.push_back
-        return push(elements, keep=keep), pb.ListPushResponse()
+        edit = found.push_front(elements, keep=keep) if at_front else found.push_back(elements, keep=keep)
+        return edit, pb.ListPushResponse()
 
     return _write(request, write, idempotent=False)
 
@@ -303,17 +305,17 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
         found = _list(stored)
-        edit, elements = (found.pop_front if at_front else found.pop_back)(count)
+        edit, elements = found.pop_front(count) if at_front else found.pop_back(count)
         if not elements:
             return edit, pb.ListPopResponse()
         fitting = _count_fitting(elements, max_bytes)
         has_more = fitting < len(elements)
         if has_more:
-            edit, elements = (found.pop_front if at_front else found.pop_back)(fitting)
-        ttl = stored.ttl_ms / 1_000
-        return edit, pb.ListPopResponse(
-            elements=elements, has_more=has_more, ttl_seconds=ttl, tags=tags_of(stored.packed)
-        )
+            edit, elements = found.pop_front(fitting) if at_front else found.pop_back(fitting)
+        response = pb.ListPopResponse(elements=elements, has_more=has_more, ttl_seconds=stored.ttl_ms / 1_000)
+        if list_tags := tags_of(stored.packed):
+            response.tags.extend(list_tags)
+        return edit, response
 
     pop = _write(request, write, idempotent=False)
     pop.is_pop = True
@@ -448,27 +450,29 @@ def _write(
     non-idempotent.
     """
     kind = _RESPONSES[type(request)]
-    show = show or (lambda _: kind())
     if not request.HasField("terms"):
         return WriteCollection(key_(request.key), write, show, request, kind, idempotent)
     terms: pb.CollectionTerms = request.terms
-    if len(terms.request_id) > MAX_REQUEST_ID_BYTES:
-        bound = f"at most {MAX_REQUEST_ID_BYTES} bytes"
-        raise InvalidArgument.of("terms.request_id", bound, f"{len(terms.request_id)}")
-    is_conditional = terms.HasField("if_version") or bool(terms.lease_token)
+    request_id: bytes = terms.request_id
+    if len(request_id) > MAX_REQUEST_ID_BYTES:
+        raise InvalidArgument.of(
+            "terms.request_id", f"at most {MAX_REQUEST_ID_BYTES} bytes", f"{len(request_id)}"
+        )
+    if_version = terms.if_version if terms.HasField("if_version") else None
+    token = token_(terms.lease_token)
     decoded = WriteCollection(
         key_(request.key),
         write,
         show,
         request,
         kind,
-        bool(terms.request_id) or (idempotent and not is_conditional),
+        bool(request_id) or (idempotent and if_version is None and not token),
         milliseconds("terms.ttl_seconds", terms.ttl_seconds),
         terms.renews,
         tags(terms.tags) if terms.tags else (),
-        terms.if_version if terms.HasField("if_version") else None,
-        terms.request_id,
-        token_(terms.lease_token),
+        if_version,
+        request_id,
+        token,
         terms.if_present,
     )
     return with_attempt(decoded, terms)
@@ -481,20 +485,29 @@ def _name(field: str, name: str) -> bytes:
     return encoded
 
 
-def _check_length(field: str, items: Sized) -> None:
+def _elements(field: str, items: Any) -> list[Any]:
+    """Checks the length of a repeated field, and returns it as a list, which is faster to iterate over."""
     if len(items) > MAX_BATCH:
         raise InvalidArgument.of(field, f"at most {MAX_BATCH} elements", str(len(items)))
+    elements: list[Any] = items[:]
+    return elements
 
 
 def _names(field: str, names: Sequence[str]) -> list[bytes]:
-    _check_length(field, names)
-    return [_name(field, name) for name in names]
+    return [_name(field, name) for name in _elements(field, names)]
 
 
 def _score(field: str, score: float) -> float:
     if math.isnan(score):
         raise InvalidArgument.of(field, "a number", "NaN")
     return score
+
+
+def _rule(number: int) -> AddRule:
+    rule = _RULES.get(number)
+    if rule is None:
+        raise InvalidArgument.of("rule", "a ScoreRule, 0 to 4", str(number))
+    return rule
 
 
 def _score_range(scores: pb.ScoreRange) -> ScoreRange:
@@ -513,9 +526,11 @@ def _ranks(ranks: pb.RankRange) -> tuple[int, int | None]:
 
 def _keep(request: pb.SortedSetAddRequest | pb.SortedSetIncrementRequest) -> int:
     """Returns the number of members to keep: positive for the highest, negative for the lowest, 0 for all."""
-    if request.keep_highest and request.keep_lowest:
-        raise InvalidArgument.of("keep_lowest", "0 when keep_highest is set", str(request.keep_lowest))
-    return request.keep_highest or -request.keep_lowest
+    highest: int = request.keep_highest
+    lowest: int = request.keep_lowest
+    if highest and lowest:
+        raise InvalidArgument.of("keep_lowest", "0 when keep_highest is set", str(lowest))
+    return highest or -lowest
 
 
 def _limit(field: str, limit: int, unlimited: bool = False) -> int:

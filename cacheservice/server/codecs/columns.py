@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 
@@ -167,21 +167,34 @@ def writes(result: Writes) -> pb.ExchangeResponse:
 
 def deletions(executed: Sequence[Result], refused: Errors) -> pb.ExchangeResponse:
     """Encodes the results of `Delete` operations as columns, with the errors of invalid keys."""
-    results = with_errors(refused, executed)
-    columns = pb.DeleteResultColumns(
-        outcomes=[each.outcome if isinstance(each, DeleteResult) else 0 for each in results],  # type: ignore[misc]
-        versions=[each.version if isinstance(each, DeleteResult) else 0 for each in results],
-    )
-    errors = {row: each for row, each in enumerate(results) if isinstance(each, CacheServiceError)}
-    return pb.ExchangeResponse(delete=columns, errors=_errors(errors))
+    outcomes: list[Any] = []
+    versions: list[int] = []
+    errors: Errors = {}
+    for row, result in enumerate(with_errors(refused, executed)):
+        if isinstance(result, DeleteResult):
+            outcomes.append(result.outcome)
+            versions.append(result.version)
+        else:
+            outcomes.append(0)
+            versions.append(0)
+            errors[row] = cast("CacheServiceError", result)
+    response = pb.ExchangeResponse()
+    columns = response.delete
+    columns.SetInParent()
+    columns.outcomes.extend(outcomes)
+    columns.versions.extend(versions)
+    if errors:
+        response.errors.extend(_errors(errors))
+    return response
 
 
 def results(results: Iterable[Result]) -> pb.ExchangeResponse:
     """Encodes the results of a batch of mixed operations."""
     response = pb.ExchangeResponse()
-    response.operations.SetInParent()
+    operations = response.operations
+    operations.SetInParent()
     errors: Errors = {}
-    add = response.operations.results.add
+    add = operations.results.add
     for row, result in enumerate(results):
         message = add()
         if isinstance(result, CacheServiceError):
@@ -245,7 +258,7 @@ def listed(column: Sequence[Cell]) -> list[Cell]:
 
 def are_plain(keys: list[str]) -> bool:
     """Whether all keys are so short that their size in UTF-8 is valid whatever characters they contain."""
-    return all(0 < len(key) <= _MAX_PLAIN_LENGTH for key in keys)
+    return not [key for key in keys if not key or len(key) > _MAX_PLAIN_LENGTH]
 
 
 def _by_row(errors: Iterable[CacheServiceError | None]) -> Errors:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
@@ -102,14 +101,16 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
     key = key_(request.key)
     value: Value = request.value  # Each access makes a copy, unless it is a view.
     check_value(value, bounds)
-    if request.HasField("if_version"):
+    condition: str = request.WhichOneof("condition") or ""
+    min_replicas, absent, collection = request.min_replicas, request.absent, request.collection
+    if condition == "if_version":
         _check_if_version(request.if_version)
-    if request.min_replicas > bounds.replication_factor:
+    if min_replicas > bounds.replication_factor:
         bound = f"at most the replication factor, {bounds.replication_factor}"
-        raise InvalidArgument.of("min_replicas", bound, str(request.min_replicas))
-    if request.absent and value:
+        raise InvalidArgument.of("min_replicas", bound, str(min_replicas))
+    if absent and value:
         raise InvalidArgument.of("value", "empty when absent is true", f"{len(value)} bytes")
-    if request.collection:
+    if collection:
         check_size(len(value), bounds.max_collection_bytes)
         check(bytes(value))
     decoded = Set(
@@ -119,14 +120,14 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
         milliseconds("stale_seconds", request.stale_seconds),
         milliseconds("load_seconds", request.load_seconds),
         tags(request.tags) if request.tags else (),
-        request.if_absent,
-        request.if_present,
-        request.if_version,
-        request.min_replicas,
+        condition == "if_absent" and request.if_absent,
+        condition == "if_present" and request.if_present,
+        request.if_version if condition == "if_version" else 0,
+        min_replicas,
         token_(request.lease_token),
         milliseconds("stale_if_error_seconds", request.stale_if_error_seconds),
-        request.absent,
-        request.collection,
+        absent,
+        collection,
         request.exact_ttl,
     )
     return with_attempt(decoded, request)
@@ -161,10 +162,11 @@ def identify_rows(
     operations: Sequence[Operation], refused: dict[int, CacheServiceError], request: pb.ExchangeRequest
 ) -> None:
     """Gives the writes among a batch's valid rows their request ids. `refused` has the other rows."""
-    first: int = request.attempt.request_id & _REQUEST_ID_MASK
+    attempt = request.attempt
+    first: int = attempt.request_id & _REQUEST_ID_MASK
     if not first:
         return
-    window_ms: int = request.attempt.retry_window_ms
+    window_ms: int = attempt.retry_window_ms
     size = len(operations) + len(refused)
     offsets: list[int] = request.request_offsets[:] or list(range(size))
     if len(offsets) != size:
@@ -205,18 +207,18 @@ def increment(request: pb.IncrementRequest) -> Increment:
 
 
 def rate_limit(request: pb.RateLimitRequest) -> RateLimit:
-    key = key_(request.key)
-    burst = request.burst if request.HasField("burst") else request.limit
+    key, limit = key_(request.key), request.limit
+    burst = request.burst if request.HasField("burst") else limit
     cost = request.cost if request.HasField("cost") else 1
-    if not request.limit or not burst:
-        raise InvalidArgument.of("burst" if request.limit else "limit", "at least 1", "0")
+    if not limit or not burst:
+        raise InvalidArgument.of("burst" if limit else "limit", "at least 1", "0")
     if cost > burst:
         raise InvalidArgument.of("cost", f"at most the burst, {burst}", str(cost))
     period = request.period_seconds
     if not MIN_PERIOD_SECONDS <= period <= MAX_TTL_SECONDS:
         bound = f"a number from {MIN_PERIOD_SECONDS} to {MAX_TTL_SECONDS:.0f}"
         raise InvalidArgument.of("period_seconds", bound, f"{period:.15g}")
-    return with_attempt(RateLimit(key, request.limit, round(period * 1_000), burst, cost), request)
+    return with_attempt(RateLimit(key, limit, round(period * 1_000), burst, cost), request)
 
 
 def tag(tag: str) -> str:
@@ -264,7 +266,7 @@ class Decoded:
         self.operations: list[Operation] = []
         self._field = field
         self.refused: dict[int, CacheServiceError] = {}
-        for position, item in enumerate(items):
+        for position, item in enumerate(items[:]):  # Faster than to iterate over a repeated field.
             try:
                 self.operations.append(to_operation(item))
             except CacheServiceError as error:
@@ -342,7 +344,7 @@ def check_value(value: Value, bounds: Bounds) -> None:
 def milliseconds(field: str, seconds: float) -> int:
     if seconds == 0:
         return 0
-    if not (math.isfinite(seconds) and 0 < seconds <= MAX_TTL_SECONDS):
+    if not 0 < seconds <= MAX_TTL_SECONDS:
         raise InvalidArgument.of(field, f"a number from 0 to {MAX_TTL_SECONDS:.0f}", str(seconds))
     return max(1, round(seconds * 1_000))
 

@@ -15,7 +15,6 @@ from cacheservice.node.operations import (
     LoadFailure,
     RateLimitResult,
     ReleaseResult,
-    RenewResult,
     SetResult,
     Success,
     TouchResult,
@@ -119,7 +118,7 @@ def fill_set(response: pb.SetResponse, result: SetResult) -> None:
     response.version = result.version
     response.replicas = result.replicas
     if result.reason:
-        response.reason = result.reason.value  # type: ignore[assignment]
+        response.reason = result.reason  # type: ignore[assignment]
 
 
 def delete(result: DeleteResult, ring_epoch: int = 0) -> pb.DeleteResponse:
@@ -130,57 +129,69 @@ def delete(result: DeleteResult, ring_epoch: int = 0) -> pb.DeleteResponse:
 
 def fill_delete(response: pb.DeleteResponse, result: DeleteResult) -> None:
     """Fills an empty DeleteResponse in place."""
-    response.outcome = result.outcome.value  # type: ignore[assignment]
+    response.outcome = result.outcome  # type: ignore[assignment]
     response.version = result.version
 
 
 def touch(result: TouchResult, ring_epoch: int = 0) -> pb.TouchResponse:
-    return pb.TouchResponse(
-        outcome=pb.TOUCH_OUTCOME_TOUCHED if result.touched else pb.TOUCH_OUTCOME_NOT_FOUND,
-        version=result.version,
-        ring_epoch=ring_epoch,
-    )
+    response = pb.TouchResponse(ring_epoch=ring_epoch)
+    _fill_touch(response, result)
+    return response
+
+
+def _fill_touch(response: pb.TouchResponse, result: TouchResult) -> None:
+    response.outcome = pb.TOUCH_OUTCOME_TOUCHED if result.touched else pb.TOUCH_OUTCOME_NOT_FOUND
+    response.version = result.version
 
 
 def increment(result: IncrementResult, ring_epoch: int = 0) -> pb.IncrementResponse:
-    return pb.IncrementResponse(
-        value=result.value, version=result.version, not_found=not result.version, ring_epoch=ring_epoch
-    )
+    response = pb.IncrementResponse(ring_epoch=ring_epoch)
+    _fill_increment(response, result)
+    return response
+
+
+def _fill_increment(response: pb.IncrementResponse, result: IncrementResult) -> None:
+    response.value = result.value
+    response.version = result.version
+    if not result.version:
+        response.not_found = True
 
 
 def rate_limit(result: RateLimitResult, ring_epoch: int = 0) -> pb.RateLimitResponse:
-    return pb.RateLimitResponse(
-        allowed=result.allowed,
-        remaining=result.remaining,
-        retry_after_seconds=result.retry_after_ms / 1_000,
-        reset_after_seconds=result.reset_after_ms / 1_000,
-        version=result.version,
-        ring_epoch=ring_epoch,
-    )
+    response = pb.RateLimitResponse(ring_epoch=ring_epoch)
+    _fill_rate_limit(response, result)
+    return response
+
+
+def _fill_rate_limit(response: pb.RateLimitResponse, result: RateLimitResult) -> None:
+    response.allowed = result.allowed
+    response.remaining = result.remaining
+    response.retry_after_seconds = result.retry_after_ms / 1_000
+    response.reset_after_seconds = result.reset_after_ms / 1_000
+    response.version = result.version
 
 
 def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, result: Success) -> None:
     """Encodes the result of any successful operation into an empty batch result, in place."""
+    # Compiled, `isinstance` compares two pointers, while a class pattern of `match` calls the interpreter.
     if isinstance(result, (CollectionRead, CollectionWritten)):
         collections.fill_result(message.collection, result)
-        return
-    match result:
-        case GetResult():
-            fill_get(message.get, result)
-        case SetResult():
-            fill_set(message.set, result)
-        case DeleteResult():
-            fill_delete(message.delete, result)
-        case TouchResult():
-            message.touch.CopyFrom(touch(result))
-        case IncrementResult():
-            message.increment.CopyFrom(increment(result))
-        case RateLimitResult():
-            message.rate_limit.CopyFrom(rate_limit(result))
-        case ReleaseResult():
-            message.release.CopyFrom(release(result))
-        case RenewResult(renewed):
-            message.renewed = renewed
+    elif isinstance(result, GetResult):
+        fill_get(message.get, result)
+    elif isinstance(result, SetResult):
+        fill_set(message.set, result)
+    elif isinstance(result, IncrementResult):
+        _fill_increment(message.increment, result)
+    elif isinstance(result, DeleteResult):
+        fill_delete(message.delete, result)
+    elif isinstance(result, TouchResult):
+        _fill_touch(message.touch, result)
+    elif isinstance(result, RateLimitResult):
+        _fill_rate_limit(message.rate_limit, result)
+    elif isinstance(result, ReleaseResult):
+        message.release.CopyFrom(release(result))
+    else:
+        message.renewed = result.renewed
 
 
 def page(page: Page, ring_epoch: int, *, with_values: bool) -> pb.ScanResponse:

@@ -196,6 +196,8 @@ def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, b
     """Decodes one of a batch of operations, from a client or another node."""
     kind: str = request.WhichOneof("operation") or ""
     match kind:
+        case "collection":
+            return collections.operation(request.collection)
         case "get":
             read = decode.get(request.get)
             if read.lease and (wait_ms := request.get.lease.wait_ms):
@@ -215,7 +217,5 @@ def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, b
             return decode.release(request.release)
         case "renew":
             return decode.renew(request.renew)
-        case "collection":
-            return collections.operation(request.collection)
         case _:
             raise InvalidArgument.of("operation", "present", "none")
