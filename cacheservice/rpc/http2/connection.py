@@ -27,6 +27,7 @@ from cacheservice.rpc.http2.frames import (
     TooLarge,
     Unreadable,
     header,
+    message_header,
     reset,
     window_update,
 )
@@ -54,6 +55,7 @@ from cacheservice.rpc.http2.messages import (
     MessageBuffer,
     announced_size,
     decompressed,
+    is_one_message,
     is_worth_a_buffer,
     needs_turn,
 )
@@ -175,7 +177,7 @@ class Stream:
     @property
     def is_blocked(self) -> bool:
         """Whether queued data has not been sent yet."""
-        return bool(self._unsent) or self._connection.is_paused
+        return self._unsent_bytes > 0 or self._connection.is_paused
 
     @property
     def is_waiting(self) -> bool:
@@ -266,6 +268,16 @@ class Stream:
         self.window -= length
         if self.window < 0:
             raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "more DATA than the stream's window")
+        is_next = not (self._buffered or self.paused)
+        if is_next and isinstance(content, bytes) and is_one_message(content, self.max_message_bytes):
+            self.receiver.message_received(content[MESSAGE_HEADER_BYTES:])
+        else:
+            self._reassemble(content)
+        if self.window <= self._connection.low_window and not self.paused:
+            self._extend_window()
+
+    def _reassemble(self, content: bytes | memoryview) -> None:
+        """Buffers received bytes within the memory budget, and delivers the messages that they complete."""
         self._parts.append(content)
         self._buffered += len(content)
         if self._buffered >= self._needed and not self.paused:
@@ -284,8 +296,6 @@ class Stream:
             ):
                 self._large = self._large or MessageBuffer(self._needed)
                 self._parts = self._large.take(self._parts)
-        if self.window <= self._connection.low_window and not self.paused:
-            self._extend_window()
 
     def _reserve(self) -> None:
         """Counts received bytes, and reserves memory for the rest of their message."""
@@ -393,18 +403,18 @@ class Stream:
             return
         size = MESSAGE_HEADER_BYTES + len(message)
         connection = self._connection
-        prefix = self.flag + len(message).to_bytes(4, "big")
         if self._must_wait(size):
+            prefix = self.flag + len(message).to_bytes(4, "big")
             first = connection.frame_bytes - MESSAGE_HEADER_BYTES
             self._queue([prefix + message[:first], memoryview(message)[first:]])
             connection.sending.add(self)
             return
         self._count_sent(size)
-        frame_header = header(FrameKind.DATA, self._last_flag, self.id, size)
+        prefix = message_header(self._last_flag, self.id, self.flag, len(message))
         if size <= COPIED_BYTES:
-            connection.write(b"".join((frame_header, prefix, message)))
+            connection.write(prefix + message)
         else:
-            connection.write_many([frame_header + prefix, message])
+            connection.write_many([prefix, message])
 
     def send_request(self, head: bytes, request: bytes) -> None:
         """Sends a client's headers and its only message, in a single write if possible."""
@@ -416,8 +426,7 @@ class Stream:
             self.send(request)
             return
         self._count_sent(size)
-        frame_header = header(FrameKind.DATA, Flag.END_STREAM, self.id, size)
-        connection.write(b"".join((head, frame_header, b"\0", len(request).to_bytes(4), request)))
+        connection.write(head + message_header(Flag.END_STREAM, self.id, self.flag, len(request)) + request)
 
     def send_headers(self) -> None:
         """Sends a server's response headers, unless they were sent already."""
@@ -436,7 +445,7 @@ class Stream:
             return
         self._count_sent(size)
         first = header(FrameKind.HEADERS, Flag.END_HEADERS, self.id, len(self.response)) + self.response
-        prefix = header(FrameKind.DATA, 0, self.id, size) + self.flag + len(message).to_bytes(4, "big")
+        prefix = message_header(0, self.id, self.flag, len(message))
         self._connection.write_soon(b"".join([first, prefix, message, self._final_frames(trailers)]))
 
     def send_response_parts(self, parts: list[bytes | memoryview], trailers: bytes) -> None:
@@ -511,7 +520,7 @@ class Stream:
         """Whether a message of `size` bytes, with its prefix, cannot be sent at once as a single frame."""
         connection = self._connection
         return (
-            bool(self._unsent)
+            self._unsent_bytes > 0
             or size > self.send_window
             or size > connection.send_window
             or size > connection.frame_bytes
@@ -726,6 +735,8 @@ class Connection(FrameReader):
         self.write_many = write_many
         self.write_soon = write
         """Like `write`, for data that may wait until the end of this turn of the event loop."""
+        self.write_ping_ack = write
+        """Like `write`, for the acknowledgement of a PING."""
         self.send_window = frames.INITIAL_WINDOW
         self.frame_bytes = frames.DEFAULT_FRAME_BYTES
         """Maximum payload of a frame that is sent."""
@@ -759,6 +770,8 @@ class Connection(FrameReader):
         self._max_streams = frames.MAX_WINDOW
         """Maximum number of streams that the peer accepts at a time."""
         self._received = 0
+        self._update_bytes = CONNECTION_WINDOW_BYTES // 4
+        """Received bytes after which the connection's window is extended."""
         self.floods = FloodGuard()
         self._stalls = StallDetector()
         self._is_last = False
@@ -937,7 +950,7 @@ class Connection(FrameReader):
     def _count_received(self, length: int) -> None:
         """Extends the connection's window once a quarter of it has been used."""
         self._received += length
-        if self._received >= CONNECTION_WINDOW_BYTES // 4:
+        if self._received >= self._update_bytes:
             self.write(frames.window_update(0, self._received))
             self._received = 0
 
@@ -1085,7 +1098,7 @@ class Connection(FrameReader):
             raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
         if not flags & Flag.ACK:
             self.floods.pinged(is_paused=self.is_paused)
-            self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
+            self.write_ping_ack(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
         elif payload == _LEAVING and self._is_leaving and not self.is_going_away:
             self._accept_no_more()
 

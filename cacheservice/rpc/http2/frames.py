@@ -120,6 +120,7 @@ _LARGE_BYTES: Final = 4_096
 
 
 _pack_prefix: Final = struct.Struct(">HBBBI").pack
+_pack_message_header: Final = struct.Struct(">HBBBIcI").pack
 _SETTING = struct.Struct(">HI")
 _UINT32 = struct.Struct(">I")
 
@@ -127,6 +128,14 @@ _UINT32 = struct.Struct(">I")
 def header(kind: int, flags: int, stream: int, length: int) -> bytes:
     """Returns the header of a frame with a payload of `length` bytes."""
     return _pack_prefix(length >> 8, length & 0xFF, kind, flags, stream)
+
+
+def message_header(flags: int, stream: int, compressed_flag: bytes, size: int) -> bytes:
+    """Returns the header of a DATA frame that holds one gRPC message of `size` bytes, and its prefix."""
+    length = 5 + size
+    return _pack_message_header(
+        length >> 8, length & 0xFF, FrameKind.DATA, flags, stream, compressed_flag, size
+    )
 
 
 def parse_header(data: bytes, position: int) -> tuple[int, int, int, int, int]:
@@ -262,7 +271,7 @@ class FloodGuard:
         self._idle += 1
         if is_paused:
             self._unread += 1
-        if max(self._idle, max(self._unread, self._resets)) > MAX_IDLE_FRAMES:
+        if self._idle > MAX_IDLE_FRAMES or self._unread > MAX_IDLE_FRAMES or self._resets > MAX_IDLE_FRAMES:
             raise ProtocolError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames without a message")
 
 

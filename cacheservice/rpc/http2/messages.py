@@ -30,6 +30,14 @@ def announced_size(prefix: bytes, max_bytes: int, is_gzip: bool) -> int:
     return MESSAGE_HEADER_BYTES + size
 
 
+def is_one_message(data: bytes, max_bytes: int) -> bool:
+    """Whether `data` is exactly one uncompressed message of at most `max_bytes`, with its prefix."""
+    size = len(data) - MESSAGE_HEADER_BYTES
+    if not 0 <= size <= max_bytes or data[0]:
+        return False
+    return ((data[1] * 256 + data[2]) * 256 + data[3]) * 256 + data[4] == size
+
+
 def is_worth_a_buffer(size: int, received: int) -> bool:
     """Whether to preallocate a buffer for a message of `size` bytes, of which `received` have arrived.
 
