@@ -76,7 +76,9 @@ class FairQueue:
         self._now = now
         self._soon = soon
         self._left = self._per_turn = CALLS_PER_TURN
-        """`_left` calls may still start in this event loop iteration, out of `_per_turn`."""
+        """`_left` calls may still start before the next `_turn`, out of `_per_turn`."""
+        self._left_at_start = self._left
+        """The value of `_left` at `_turn_started`."""
         self._is_scheduled = False
         self._queues: dict[object, deque[QueuedCall]] = {}
         """Waiting calls by connection. The connection whose turn is next comes first."""
@@ -88,7 +90,7 @@ class FairQueue:
         """Number of queued calls that their callers cancelled, by connection."""
         self._counted_since = 0.0
         self._turn_started = now()
-        """Start time of the current event loop iteration, in seconds."""
+        """Start time of the last event loop iteration that was measured, in seconds."""
         self._cost = INITIAL_COST
         """Moving average of the event loop's seconds per started call, including unrelated work."""
         self._begun = float(CALLS_PER_TURN)
@@ -107,7 +109,7 @@ class FairQueue:
         """Begins the calls that have waited since `hold`. Does nothing without a `hold`."""
         if self._is_held:
             self._is_held = False
-            self._left = self._per_turn
+            self._left = self._left_at_start = self._per_turn
             self._turn_started = self._now()
             self._turn()
 
@@ -116,9 +118,10 @@ class FairQueue:
         now = self._now()
         if now - self._turn_started > PAUSE_SECONDS and not (self._is_held or self._queues):
             self._reads_first = True
-        if not self._is_scheduled:
+        # Until the allowance of calls or of time is used up, a turn would have nothing to do.
+        if not self._is_scheduled and (self._left <= 1 or now - self._turn_started > TURN_SECONDS):
             self._is_scheduled = True
-            self._turn_started = now
+            self._turn_started, self._left_at_start = now, self._left
             self._soon(self._turn)
         if self._left > 0 and not (self._queues or self._reads_first):
             self._left -= 1
@@ -145,7 +148,7 @@ class FairQueue:
     def _turn(self) -> None:
         """Updates the estimated cost of a call, and starts the calls for one turn of the event loop."""
         now = self._now()
-        if begun := self._per_turn - self._left:
+        if begun := self._left_at_start - self._left:
             self._begun = _DECAY * self._begun + begun
             self._seconds = _DECAY * self._seconds + now - self._turn_started
             self._cost = self._seconds / self._begun
@@ -156,8 +159,8 @@ class FairQueue:
         elif now - self._counted_since > QUIET_SECONDS:
             self._counted_since = now
             self._abandoned.clear()
-        self._left = self._per_turn
-        if not self._queues and not begun:
+        self._left = self._left_at_start = self._per_turn
+        if not self._queues and begun <= 1:
             self._is_scheduled = False
             return
         self._soon(self._turn)

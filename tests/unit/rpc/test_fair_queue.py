@@ -13,6 +13,7 @@ from cacheservice.rpc.builtin.fair_queue import (
     CALLS_PER_TURN,
     CONNECTIONS_PER_TURN,
     LONG_QUEUE,
+    PAUSE_SECONDS,
     QUIET_SECONDS,
     FairQueue,
 )
@@ -142,9 +143,39 @@ def test_afterwards_everybody_is_accepted_again() -> None:
     while node.turn():
         pass
     assert not node.refusing
-    before = node.refused
+    refused, begun = node.refused, len(node.begun)
     node.call("many")
-    assert (node.refused, node.turn()) == (before, 1)
+    assert (node.refused, len(node.begun)) == (refused, begun + 1)
+
+
+def test_one_call_after_the_other_needs_few_turns() -> None:
+    node = Node(cost=0.000_05)
+    turns = 0
+    for number in range(1_000):
+        node.call("one")
+        assert len(node.begun) == number + 1
+        turns += node.turn()
+    assert turns < 100
+
+
+def test_slow_calls_of_one_turn_do_not_use_up_its_allowance() -> None:
+    node = Node()
+    for _ in range(CALLS_PER_TURN):
+        node.call("one", timeout=100)
+        node.now += 0.6 * PAUSE_SECONDS
+    assert len(node.begun) == 3
+
+
+def test_idle_time_does_not_count_as_the_cost_of_calls() -> None:
+    node = Node(cost=0.000_01)
+    for _ in range(1_000):
+        node.call("one")
+        while node.turn():
+            pass
+        node.now += 0.001
+    for _ in range(1_000):
+        node.call("many", timeout=0.1)
+    assert node.refused == 0
 
 
 def test_calls_that_have_ended_meanwhile_take_nobodys_turn() -> None:
