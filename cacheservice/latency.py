@@ -29,10 +29,12 @@ class CallWaits:
     Overlapping waits count once, for the reason that comes first in REASONS.
     """
 
-    __slots__ = ("_now", "_open", "_since", "_waited")
+    __slots__ = ("_now", "_open", "_since", "_waited", "is_taken")
 
     def __init__(self, now: Callable[[], float]) -> None:
         """`now` returns the time in seconds."""
+        self.is_taken = False
+        """Whether a call that has to wait has made this object its own; see `waits_of_next_call`."""
         self._now = now
         self._open: list[int] | None = None
         """How many waits are in progress, by reason; None before the first one."""
@@ -82,6 +84,18 @@ class CallWaits:
 
 CALL_WAITS: Final[ContextVar[CallWaits | None]] = ContextVar("call_waits", default=None)
 """The CallWaits of the call that the current code runs for; None if its latency is not tracked."""
+
+
+def waits_of_next_call(now: Callable[[], float]) -> CallWaits:
+    """Returns the CallWaits for a call that is about to start, and makes them the current ones.
+
+    Calls that complete at once share one object. A call that has to wait must set `is_taken`.
+    """
+    waits = CALL_WAITS.get()
+    if waits is None or waits.is_taken:
+        waits = CallWaits(now)
+        CALL_WAITS.set(waits)
+    return waits
 
 
 class WaitingFor:

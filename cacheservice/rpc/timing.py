@@ -8,7 +8,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final
 
-from cacheservice.latency import CALL_WAITS, CallWaits
+from cacheservice.latency import CallWaits, waits_of_next_call
 from cacheservice.rpc.server import LATE_SECONDS, OnSlow
 
 MARGIN: Final = 2.0
@@ -90,12 +90,11 @@ class SlowRequestTracker:
         self._on_slow = on_slow
         self._arrivals = arrivals
         self._waits = CallWaits(monotonic)
-        """The waits of the next request. Requests with immediate responses reuse one object."""
+        """The waits of the request that was started last."""
 
     def start(self) -> None:
         """Starts to attribute waits to a new request. Must be called before each request is processed."""
-        if CALL_WAITS.get() is not self._waits:
-            CALL_WAITS.set(self._waits)
+        self._waits = waits_of_next_call(monotonic)
 
     def finish(self, request: Any, arrived: float, queued: float) -> None:
         """Reports a request with an immediate response if it was slow. `queued` is in seconds."""
@@ -107,8 +106,8 @@ class SlowRequestTracker:
         self, request: Any, build: Callable[[], bytes], arrived: float, queued: float
     ) -> Callable[[], bytes]:
         """Wraps the `build` function of a pending response to report the request if it was slow."""
-        waits, self._waits = self._waits, CallWaits(monotonic)
-        return partial(self._finish_deferred, build, request, waits, arrived, queued)
+        self._waits.is_taken = True
+        return partial(self._finish_deferred, build, request, self._waits, arrived, queued)
 
     def _finish_deferred(
         self, build: Callable[[], bytes], request: Any, waits: CallWaits, arrived: float, queued: float

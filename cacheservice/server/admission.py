@@ -1,14 +1,35 @@
-"""Admission control: limits the client requests that a node has in flight."""
+"""Admission control: refuses calls for another cluster, and limits the client requests in flight."""
 
 from __future__ import annotations
 
 from asyncio import Future
 from functools import partial
-from typing import Any
+from typing import Any, Final
+from urllib.parse import quote
 
 from cacheservice.errors import NotReady, Overloaded
 from cacheservice.node.budgets import UNRESTRICTED, Budget
-from cacheservice.rpc.server import OVERLOAD_RETRY_MS
+from cacheservice.rpc.server import OVERLOAD_RETRY_MS, CallCheck, Identity
+from cacheservice.wire import CLUSTER_HEADER
+
+_CLUSTER_SERVICE: Final = "/cacheservice.v1.ClusterService/"
+
+
+def require_cluster(cluster_id: str, next_check: CallCheck | None) -> CallCheck:
+    """Returns a check that refuses calls meant for another cluster, whose node had this address before.
+
+    ClusterService stays open, so that a client can find out that its cluster has been replaced.
+    """
+    own = quote(cluster_id)
+
+    def check(call: Identity, path: str) -> None:
+        intended = call.headers.get(CLUSTER_HEADER)
+        if intended and intended != own and not path.startswith(_CLUSTER_SERVICE):
+            raise NotReady("the node at this address belongs to another cluster")
+        if next_check is not None:
+            next_check(call, path)
+
+    return check
 
 
 class Admission:

@@ -31,8 +31,7 @@ from cacheservice.rpc.server import (
     ServerOptions,
 )
 from cacheservice.server import services
-from cacheservice.server.admission import Admission
-from cacheservice.server.auth.access import require_cluster
+from cacheservice.server.admission import Admission, require_cluster
 from cacheservice.server.codecs.configuration import vote_from_bytes, vote_to_bytes
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import PEER_SLACK, Settings

@@ -8,8 +8,8 @@ also exports the types in the gateway's signatures, so that a front end imports 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from typing import Any, TypeVar
+from functools import lru_cache, partial
+from typing import Any, Final, TypeVar
 
 from cacheservice.errors import NotReady
 from cacheservice.node.budgets import UNRESTRICTED
@@ -24,7 +24,7 @@ from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.node.tasks import resolve
 from cacheservice.server.admission import Admission
-from cacheservice.server.auth.access import Access, Caller
+from cacheservice.server.auth.access import MAX_CACHED, Access, Caller
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import topics as topic_codec
 from cacheservice.server.pubsub import PubSub
@@ -55,6 +55,9 @@ __all__ = [
 
 T = TypeVar("T")
 
+MAX_NAME_LENGTH: Final = 256
+"""Number of characters of a user agent that are kept as the name of its application."""
+
 
 class Gateway:
     """Admits, authorizes and executes client requests. Arguments must be within the bounds of `codecs`.
@@ -79,6 +82,7 @@ class Gateway:
         self._node = node
         self._coordinator: Coordinator = node.coordinator
         self._ownership: Ownership = node.ownership
+        self._any_strict: bool = node.shard.namespaces.any_strict
         self._access = access
         self._has_rules: bool = access.is_limited
         self._admission = admission
@@ -99,7 +103,9 @@ class Gateway:
 
         The result may be kept for a whole connection: each request is checked against the current rules.
         """
-        return self._access.authenticate(certificate_names, authorization, user_agent)
+        if not self._has_rules:
+            return _anonymous(user_agent[:MAX_NAME_LENGTH])
+        return self._access.authenticate(certificate_names, authorization)
 
     def may_read(self, caller: Caller, prefix: str) -> bool:
         """Whether the caller may read all keys that start with `prefix`."""
@@ -107,8 +113,7 @@ class Gateway:
 
     def any_strict(self, rows: list[Row]) -> bool:
         """Whether a row is in a strict namespace, where even an unconditional write needs its request id."""
-        namespaces = self._node.shard.namespaces
-        return namespaces.any_strict and any(namespaces.of(row[0]).is_strict for row in rows)
+        return self._any_strict and any(self._node.shard.namespaces.of(row[0]).is_strict for row in rows)
 
     def execute(
         self, caller: Caller, operations: Sequence[Operation], timeout_ms: int | None, wait_ms: int = 0
@@ -284,6 +289,12 @@ class Gateway:
         if event.invalidation.HasField("tag") and not event.invalidation.tag.startswith(readable):
             event.invalidation.tag = ""
         return send(event)
+
+
+@lru_cache(MAX_CACHED)
+def _anonymous(user_agent: str) -> Caller:
+    """Names a caller after its user agent, on a node without an access file."""
+    return Caller(user_agent.partition(" ")[0].partition("/")[0])
 
 
 def _with_denied(denied: Errors, columns: Reads | Writes) -> Any:

@@ -12,7 +12,6 @@ from google.rpc.status_pb2 import Status
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.limits import MAX_COMBINED
-from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
     MaybePending,
@@ -37,6 +36,7 @@ from cacheservice.server.codecs.decode import (
 )
 from cacheservice.server.codecs.exchange import (
     ReceiveLimit,
+    ResponseHeads,
     SentDictionaries,
     pending_response,
     shortened_results,
@@ -92,6 +92,7 @@ class Exchange:
         self._gateway = gateway
         self._bounds = bounds
         self._slow_log = slow_log
+        self._heads = ResponseHeads(pb.ExchangeResponse())
         self._observed_begin = observe(self.begin)
 
     def open(self, context: PipelineContext) -> Pipeline:
@@ -113,6 +114,8 @@ class Exchange:
 
         For any other batch it deducts the time `waited` from the timeout, and returns None.
         """
+        if expected < 0.001:
+            return None
         timeout_ms = request.timeout_ms or self._gateway.default_timeout_ms
         if expected * 1_000 >= timeout_ms:
             self._gateway.count_shed()
@@ -125,76 +128,99 @@ class Exchange:
         """Executes a batch. Returns its serialised response, or a pending one if it has to wait."""
         batch_id = request.batch_id
         try:
-            result, encode = self._execute(batch_id, request, session)
-            if isinstance(result, Deferred):
-                return pending_response(result, encode, partial(self._encode_error, batch_id))
-            return encode(result)
+            kind: str = request.WhichOneof("batch") or ""
+            if kind == "get":
+                return self._get(batch_id, request, session)
+            if kind == "set":
+                return self._set(batch_id, request, session)
+            if kind == "operations":
+                return self._operations(batch_id, request, session)
+            if kind == "delete":
+                return self._delete(batch_id, request, session)
+            raise InvalidArgument.of("batch", "present", "none")
         except CacheServiceError as error:
             return self._encode_error(batch_id, error)
         except Exception:
             return self._encode_error(batch_id, internal_error())
 
-    def _execute(
-        self, batch_id: int, request: pb.ExchangeRequest, session: Session
-    ) -> tuple[MaybeDeferred[Any], Callable[[Any], bytes]]:
-        """Returns the gateway's result for the valid rows of a batch, and the function that encodes it."""
-        gateway, caller = self._gateway, session.caller
-        kind: str = request.WhichOneof("batch") or ""
-        match kind:
-            case "get":
-                get = request.get
-                keys = codec.keys(get.keys)
-                lease = get.HasField("lease")
-                reads = gateway.get_many(
-                    caller,
-                    keys.keys,
-                    request.timeout_ms or None,
-                    values_only=get.values_only,
-                    nearest=bool(get.read_preference) and is_nearest(get.read_preference),
-                    lease=lease,
-                    wait_ms=lease_wait_ms(get) if lease else 0,
-                    keep_compressed=session.dictionaries is not None,
-                )
-                return reads, lambda done: self._encode_reads(batch_id, session, done, keys.refused)
-            case "set":
-                if not (request.set.keys or request.set.values):
-                    return Writes([], []), partial(self._encode_writes, batch_id, session, {})
-                entries = codec.entries(request.set, self._bounds)
-                rows = entries.rows()
-                writes: MaybeDeferred[Writes]
-                ids = first_attempt_ids(request, len(rows))
-                if ids is None or entries.refused or gateway.any_strict(rows):
-                    sets = [Set(row[0], row[1], row[2], row[3]) for row in rows]
-                    identify_rows(sets, entries.refused, request)
-                    writes = then(gateway.execute(caller, sets, _time_left(request)), Writes.of)
-                else:
-                    writes = gateway.set_many(caller, rows, _time_left(request), ids)
-                return writes, partial(self._encode_writes, batch_id, session, entries.refused)
-            case "delete":
-                keys = codec.keys(request.delete.keys) if request.delete.keys else codec.Keys([], {})
-                deletions = [Delete(key) for key in keys.keys]
-                identify_rows(deletions, keys.refused, request)
-                results = gateway.execute(caller, deletions, _time_left(request))
-                return results, partial(self._encode_deletions, batch_id, session, keys.refused)
-            case "operations":
-                items = request.operations.operations
-                batch_size("operations", items, MAX_COMBINED)
-                batch = Decoded(items, lambda item: operation_from_proto(item, self._bounds))
-                identify_rows(batch.operations, batch.refused, request)
-                session.limit.admit(batch.operations)
-                results = gateway.execute(caller, batch.operations, _time_left(request))
-                return results, partial(self._encode_operations, batch_id, session, batch)
-            case _:
-                raise InvalidArgument.of("batch", "present", "none")
+    def _get(self, batch_id: int, request: pb.ExchangeRequest, session: Session) -> MaybePending:
+        get = request.get
+        keys = codec.keys(get.keys)
+        lease: bool = get.HasField("lease")
+        reads = self._gateway.get_many(
+            session.caller,
+            keys.keys,
+            request.timeout_ms or None,
+            values_only=get.values_only,
+            nearest=bool(get.read_preference) and is_nearest(get.read_preference),
+            lease=lease,
+            wait_ms=lease_wait_ms(get) if lease else 0,
+            keep_compressed=session.dictionaries is not None,
+        )
+        if isinstance(reads, Deferred):
+            return self._pending(
+                batch_id, reads, partial(self._encode_reads, batch_id, session, keys.refused)
+            )
+        return self._encode_reads(batch_id, session, keys.refused, reads)
 
-    def _encode_reads(self, batch_id: int, session: Session, reads: Reads, invalid: Errors) -> bytes:
+    def _set(self, batch_id: int, request: pb.ExchangeRequest, session: Session) -> MaybePending:
+        gateway, columns = self._gateway, request.set
+        keys = columns.keys  # While this reference exists, protobuf reuses its object for the field.
+        if not (keys or columns.values):
+            return self._encode_writes(batch_id, session, {}, Writes([], []))
+        entries = codec.entries(columns, self._bounds)
+        rows, refused = entries.rows(), entries.refused
+        writes: MaybeDeferred[Writes]
+        ids = first_attempt_ids(request, len(rows))
+        if ids is None or refused or gateway.any_strict(rows):
+            sets = [Set(row[0], row[1], row[2], row[3]) for row in rows]
+            identify_rows(sets, refused, request)
+            writes = then(gateway.execute(session.caller, sets, _time_left(request)), Writes.of)
+        else:
+            writes = gateway.set_many(session.caller, rows, _time_left(request), ids)
+        if isinstance(writes, Deferred):
+            return self._pending(batch_id, writes, partial(self._encode_writes, batch_id, session, refused))
+        return self._encode_writes(batch_id, session, refused, writes)
+
+    def _delete(self, batch_id: int, request: pb.ExchangeRequest, session: Session) -> MaybePending:
+        column = request.delete.keys
+        keys = codec.keys(column) if column else codec.Keys([], {})
+        deletions, refused = [Delete(key) for key in keys.keys], keys.refused
+        identify_rows(deletions, refused, request)
+        results = self._gateway.execute(session.caller, deletions, _time_left(request))
+        if isinstance(results, Deferred):
+            return self._pending(
+                batch_id, results, partial(self._encode_deletions, batch_id, session, refused)
+            )
+        return self._encode_deletions(batch_id, session, refused, results)
+
+    def _operations(self, batch_id: int, request: pb.ExchangeRequest, session: Session) -> MaybePending:
+        items = request.operations.operations
+        batch_size("operations", items, MAX_COMBINED)
+        batch = Decoded(codec.listed(items), lambda item: operation_from_proto(item, self._bounds))
+        identify_rows(batch.operations, batch.refused, request)
+        session.limit.admit(batch.operations)
+        results = self._gateway.execute(session.caller, batch.operations, _time_left(request))
+        if isinstance(results, Deferred):
+            return self._pending(
+                batch_id, results, partial(self._encode_operations, batch_id, session, batch)
+            )
+        return self._encode_operations(batch_id, session, batch, results)
+
+    def _pending(self, batch_id: int, result: Deferred[Any], encode: Callable[[Any], bytes]) -> MaybePending:
+        return pending_response(result, encode, partial(self._encode_error, batch_id))
+
+    def _encode_reads(self, batch_id: int, session: Session, invalid: Errors, reads: Reads) -> bytes:
         if invalid:
             reads = reads.with_refused(invalid)
-        response = codec.reads(reads, is_whole=False)
-        if session.dictionaries is not None and (compressed := session.dictionaries.make_readable(reads)):
-            response.get.compressed.extend(compressed)
-        message = codec.with_reads(self._serialize(batch_id, response), reads.outcomes, reads.values)
-        return self._if_it_fits(batch_id, session, message)
+        compressed = None if session.dictionaries is None else session.dictionaries.make_readable(reads)
+        head = self._head(batch_id)
+        if compressed or not reads.has_values_only():
+            response = codec.reads(reads, is_whole=False)
+            if compressed:
+                response.get.compressed.extend(compressed)
+            head += response.SerializeToString()
+        return self._if_it_fits(batch_id, session, codec.with_reads(head, reads.outcomes, reads.values))
 
     def _encode_writes(self, batch_id: int, session: Session, invalid: Errors, writes: Writes) -> bytes:
         message = self._serialize(batch_id, codec.writes(writes.with_refused(invalid) if invalid else writes))
@@ -231,10 +257,11 @@ class Exchange:
         return session.limit.record(message)
 
     def _serialize(self, batch_id: int, response: pb.ExchangeResponse) -> bytes:
-        response.batch_id = batch_id
-        response.ring_epoch = self._gateway.ring_epoch()
-        response.clock_ms = clock_ms()
-        return response.SerializeToString()
+        body: bytes = response.SerializeToString()
+        return self._head(batch_id) + body
+
+    def _head(self, batch_id: int) -> bytes:
+        return self._heads.of(batch_id, self._gateway.ring_epoch())
 
 
 def _time_left(request: pb.ExchangeRequest) -> int | None:

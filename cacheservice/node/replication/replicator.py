@@ -196,8 +196,8 @@ class Replicator:
             return
         del write.requests[node_id]
         again: list[int] = []
-        for row, change, version in zip(rows, changes, versions, strict=True):
-            count = write.acks[row]
+        for position, row in enumerate(rows):
+            change, version, count = changes[position], versions[position], write.acks[row]
             if change.lease is not None and self._shard.leases.has_ended(change.key, change.lease):
                 again.append(row)
             elif version >= change.version:

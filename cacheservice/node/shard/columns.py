@@ -6,7 +6,6 @@ Where `errors` has an element, by position from 0, the other columns contain zer
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import repeat
 from typing import TypeVar
 
 from cacheservice.errors import CacheServiceError
@@ -21,14 +20,13 @@ Row = tuple[str, bytes, int, int]
 """Key, value, time to live and stale time of a plain write; times are in milliseconds."""
 
 
-def rows_of(
-    keys: Sequence[str], values: Sequence[bytes], ttl_ms: Sequence[int], stale_ms: Sequence[int]
-) -> list[Row]:
+def rows_of(keys: list[str], values: list[bytes], ttl_ms: list[int], stale_ms: list[int]) -> list[Row]:
     """Returns the rows of a batch.
 
     `ttl_ms` and `stale_ms` have an element per key, one for all, or none for 0.
     """
-    return list(zip(keys, values, _broadcast(ttl_ms), _broadcast(stale_ms), strict=False))
+    ttl_ms, stale_ms = _broadcast(ttl_ms, len(keys)), _broadcast(stale_ms, len(keys))
+    return [(key, values[row], ttl_ms[row], stale_ms[row]) for row, key in enumerate(keys)]
 
 
 class Reads(Record):
@@ -204,8 +202,8 @@ def _put(column: list[Cell], rows: Sequence[int], cells: Sequence[Cell]) -> None
         column[row] = cell
 
 
-def _broadcast(durations: Sequence[int]) -> Iterable[int]:
-    return durations if len(durations) > 1 else repeat(durations[0] if durations else 0)
+def _broadcast(durations: list[int], size: int) -> list[int]:
+    return durations if len(durations) == size else (durations or [0]) * size
 
 
 def _errors(results: Sequence[Result]) -> Errors:

@@ -41,7 +41,9 @@ from cacheservice.rpc.server import (
     Aborted,
     Method,
     PendingResponse,
+    ServerOptions,
     call_status,
+    check_deadline,
     is_awaitable,
     no_room,
     response_too_large,
@@ -67,6 +69,19 @@ def overloaded(wait: float) -> bytes:
 @lru_cache(maxsize=100)
 def _overloaded(retry_ms: int) -> bytes:
     return trailers(call_status(too_late(retry_ms)))
+
+
+def admit(options: ServerOptions, stream: Stream, path: str) -> bytes:
+    """Checks a new call and charges it to its caller. Returns encoded trailers to refuse it, or b""."""
+    try:
+        if options.check is not None:
+            options.check(stream, path)
+        check_deadline(stream)
+        if options.accounts is not None and stream.budget.has_many_calls:
+            stream.on_end = options.accounts.open_call(stream, stream.call_bytes)
+    except CacheServiceError as error:
+        return trailers(call_status(error))
+    return b""
 
 
 class ServedCall:

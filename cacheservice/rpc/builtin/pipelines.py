@@ -6,7 +6,6 @@ A request starts in the callback that reads it. If its response is ready, the sa
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any, Final
@@ -97,8 +96,8 @@ class PipelinedCall:
         """Whether large requests count towards the memory budget while they are in flight."""
         if pipeline.budget is not None:
             stream.budget.move(pipeline.budget)
-        self._messages: deque[ReceivedMessage] = deque()
-        """Messages with requests that have not been started. Flow control limits their number."""
+        self._messages: list[ReceivedMessage] = []
+        """Messages with requests that have not been started. The stream is paused while there is one."""
         self._left_in_turn = REQUESTS_PER_TURN
         self._turn_began = 0.0
         self._in_flight: set[asyncio.Future[Any]] = set()
@@ -178,7 +177,7 @@ class PipelinedCall:
                 message = self._messages[0]
                 request = next(message.requests, None)
                 if request is None:
-                    self._messages.popleft()
+                    self._messages.pop(0)
                     if message.large is not None:
                         message.large.ended()
                     continue

@@ -7,9 +7,8 @@ from collections.abc import Mapping
 from functools import partial
 
 from cacheservice.errors import CacheServiceError, Overloaded
-from cacheservice.rpc.builtin.calls import Methods
+from cacheservice.rpc.builtin.calls import Methods, admit
 from cacheservice.rpc.builtin.pipelines import Pipelines
-from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import ConnectionLimit
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.server import Server
@@ -20,7 +19,6 @@ from cacheservice.rpc.server import (
     Method,
     ServerOptions,
     call_status,
-    check_deadline,
 )
 
 CONNECT_RETRY_MS = 1_000
@@ -46,29 +44,15 @@ class BuiltinServer:
             reason = f"{max_connections:,} clients are connected to this node already (max_connections)"
             status = call_status(Overloaded(reason, retry_after_ms=str(CONNECT_RETRY_MS)))
             limit = ConnectionLimit(max_connections, self._priority_paths, trailers(status))
-        self._options = options
         self._http2 = Server(
             self._methods.handlers,
             options.max_message_bytes,
             tls,
             budget,
             limit,
-            self._admit,
+            partial(admit, options),
             None if options.accounts is None else options.accounts.account_of,
         )
-
-    def _admit(self, stream: Stream, path: str) -> bytes:
-        """Checks a new call and charges it to its caller. Returns encoded trailers to refuse it, or b""."""
-        options = self._options
-        try:
-            if options.check is not None:
-                options.check(stream, path)
-            check_deadline(stream)
-            if options.accounts is not None and stream.budget.has_many_calls:
-                stream.on_end = options.accounts.open_call(stream, stream.call_bytes)
-        except CacheServiceError as error:
-            return trailers(call_status(error))
-        return b""
 
     def bind(self, host: str, port: int) -> int:
         return self._http2.bind(host, port)

@@ -8,12 +8,9 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from functools import lru_cache
 from typing import NamedTuple, assert_never
-from urllib.parse import quote
 
 from cacheservice.errors import (
-    NotReady,
     Overloaded,
     PermissionDenied,
     Unauthenticated,
@@ -27,14 +24,12 @@ from cacheservice.node.shard.quotas import Quota
 from cacheservice.rpc.server import UNKNOWN_CALLERS, CallCheck, Identity
 from cacheservice.server.auth.rules import AccessFile, Action, Permission, Principal
 from cacheservice.v1.collections_pb2 import ListPushRequest
-from cacheservice.wire import CLUSTER_HEADER, EXCHANGE
+from cacheservice.wire import EXCHANGE
 
 _log = logging.getLogger(__name__)
 
 MAX_CACHED = 10_000
 """Maximum number of credentials whose lookup is cached."""
-MAX_NAME_LENGTH = 256
-"""Number of characters of a user agent that are kept as the name of its application."""
 RELOAD_SECONDS = 1.0
 """Interval at which the file is checked for changes."""
 REVOCATION_GRACE_SECONDS = 5.0
@@ -43,8 +38,6 @@ LOG_SECONDS = 60.0
 """Interval at which refused calls are logged."""
 
 _BEARER = "bearer "
-
-_CLUSTER_SERVICE = "/cacheservice.v1.ClusterService/"
 
 
 class Caller(NamedTuple):
@@ -213,10 +206,8 @@ class Access:
         if path != EXCHANGE:
             self.check_call(call, path)
 
-    def authenticate(self, certificate_names: tuple[str, ...], authorization: str, user_agent: str) -> Caller:
-        """Returns the caller with these credentials. Raises Unauthenticated if the file does not know it."""
-        if self._file is None:
-            return _anonymous(user_agent.partition(" ")[0].partition("/")[0][:MAX_NAME_LENGTH])
+    def authenticate(self, certificate_names: tuple[str, ...], authorization: str) -> Caller:
+        """Returns the caller with these credentials. Needs an access file. Raises Unauthenticated."""
         return Caller(self._lookup(certificate_names, authorization).name, certificate_names, authorization)
 
     def principal(self, caller: Caller) -> Principal:
@@ -359,23 +350,3 @@ class Access:
             for (caller, why), count in self._unlogged.items():
                 _log.warning("refused %d operations of %s, %s", count, caller, why)
             self._unlogged.clear()
-
-
-_anonymous = lru_cache(MAX_CACHED)(Caller)
-
-
-def require_cluster(cluster_id: str, next_check: CallCheck | None) -> CallCheck:
-    """Returns a check that refuses calls meant for another cluster, whose node had this address before.
-
-    ClusterService stays open, so that a client can find out that its cluster has been replaced.
-    """
-    own = quote(cluster_id)
-
-    def check(call: Identity, path: str) -> None:
-        intended = call.headers.get(CLUSTER_HEADER)
-        if intended and intended != own and not path.startswith(_CLUSTER_SERVICE):
-            raise NotReady("the node at this address belongs to another cluster")
-        if next_check is not None:
-            next_check(call, path)
-
-    return check

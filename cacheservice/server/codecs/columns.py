@@ -84,23 +84,23 @@ def entries(columns: pb.SetColumns, bounds: Bounds) -> Entries:
 
     Raises InvalidArgument if the batch as a whole is out of bounds, or the columns' lengths do not match.
     """
-    decode.batch_size("keys", columns.keys)
-    found = listed(columns.keys)
+    column = columns.keys
+    decode.batch_size("keys", column)
+    found = listed(column)
     values = listed(columns.values)
     ttl_ms = listed(columns.ttl_ms)
     stale_ms = listed(columns.stale_ms)
     size = len(found)
     if len(values) != size:
         raise InvalidArgument.of("values", f"as many as keys, {size}", str(len(values)))
-    for field, column in (("ttl_ms", ttl_ms), ("stale_ms", stale_ms)):
-        if len(column) not in (0, 1, size):
-            raise InvalidArgument.of(field, f"none, one, or as many as keys, {size}", str(len(column)))
+    _check_durations("ttl_ms", ttl_ms, size)
+    _check_durations("stale_ms", stale_ms, size)
     _reject_compressed_values(columns)
     if (
         are_plain(found)
-        and max(map(len, values)) <= bounds.max_value_bytes
-        and max(ttl_ms, default=0) <= _MAX_TTL_MS
-        and max(stale_ms, default=0) <= _MAX_TTL_MS
+        and are_no_longer(values, bounds.max_value_bytes)
+        and are_between(ttl_ms, 0, _MAX_TTL_MS)
+        and are_between(stale_ms, 0, _MAX_TTL_MS)
     ):
         return Entries(found, values, ttl_ms, stale_ms, {})
     refused = _refused(found, values, ttl_ms, stale_ms, bounds)
@@ -111,6 +111,27 @@ def entries(columns: pb.SetColumns, bounds: Bounds) -> Entries:
         without_rows(stale_ms, refused) if len(stale_ms) == size else stale_ms,
         refused,
     )
+
+
+def _check_durations(field: str, column: list[int], size: int) -> None:
+    if 1 < len(column) != size:
+        raise InvalidArgument.of(field, f"none, one, or as many as keys, {size}", str(len(column)))
+
+
+def are_between(numbers: list[int], lowest: int, highest: int) -> bool:
+    """Whether all numbers are within the inclusive bounds."""
+    for number in numbers:  # noqa: SIM110 - interpreted, `all` with a generator takes twice as long
+        if not lowest <= number <= highest:
+            return False
+    return True
+
+
+def are_no_longer(values: list[bytes], max_bytes: int) -> bool:
+    """Whether no value has more than `max_bytes` bytes."""
+    for value in values:  # noqa: SIM110
+        if len(value) > max_bytes:
+            return False
+    return True
 
 
 def _reject_compressed_values(columns: pb.SetColumns) -> None:
@@ -136,8 +157,6 @@ def reads(result: Reads, *, is_whole: bool = True) -> pb.ExchangeResponse:
     """Encodes the result of reads. Unless `is_whole`, the caller adds the outcomes and values itself."""
     # Sets only columns with content: giving protobuf ten empty columns takes as long as looking up five keys.
     response = pb.ExchangeResponse()
-    if not is_whole and result.has_values_only():
-        return response
     columns = response.get
     if is_whole:
         columns.outcomes.extend(result.outcomes)  # type: ignore[arg-type]
@@ -161,8 +180,13 @@ def reads(result: Reads, *, is_whole: bool = True) -> pb.ExchangeResponse:
 
 
 def writes(result: Writes) -> pb.ExchangeResponse:
-    columns = pb.SetResultColumns(versions=result.versions, replicas=result.replicas)
-    return pb.ExchangeResponse(set=columns, errors=_errors(result.errors))
+    response = pb.ExchangeResponse()
+    columns = response.set
+    columns.versions.extend(result.versions)
+    columns.replicas.extend(result.replicas)
+    if result.errors:
+        response.errors.extend(_errors(result.errors))
+    return response
 
 
 def deletions(executed: Sequence[Result], refused: Errors) -> pb.ExchangeResponse:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import POP_HEADROOM_BYTES
@@ -12,11 +12,39 @@ from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Re
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.compression import prefix_of
 from cacheservice.node.shard.response_size import ROW_BYTES, pop_limit, without_reads
+from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import PendingResponse, internal_error, no_room
 from cacheservice.server.codecs import columns
 from cacheservice.server.codecs.decode import Decoded
 from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
+from cacheservice.wire_format import varint
+
+_ID_TAG: Final = b"\x08"
+"""The tag of field 1 as a varint: `batch_id` for clients, and `request_id` for peers."""
+
+
+class ResponseHeads:
+    """Serialises the fields that every response has: the request's id, the ring epoch and the clock.
+
+    Protobuf merges concatenated messages, so a head and any serialised response form one message.
+    """
+
+    def __init__(self, template: pb.ExchangeResponse | PeerServiceExchangeResponse) -> None:
+        """The fields of `template` are part of every head."""
+        self._template = template
+        self._ring_epoch = self._clock_ms = -1
+        self._shared = b""
+        """The serialised template, which the responses of one millisecond and ring epoch share."""
+
+    def of(self, request_id: int, ring_epoch: int) -> bytes:
+        now = clock_ms()
+        if now != self._clock_ms or ring_epoch != self._ring_epoch:
+            self._template.clock_ms = self._clock_ms = now
+            self._template.ring_epoch = self._ring_epoch = ring_epoch
+            self._shared = self._template.SerializeToString()
+        return _ID_TAG + varint(request_id) + self._shared
 
 
 def pending_response(

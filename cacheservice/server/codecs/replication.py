@@ -18,7 +18,7 @@ from cacheservice.node.collections.edit import Patch
 from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, LeaseState
 from cacheservice.node.shard.leases import MAX_EARLIER_TOKENS, version_in
 from cacheservice.server.codecs import decode
-from cacheservice.server.codecs.columns import are_plain, dictionaries_in, listed
+from cacheservice.server.codecs.columns import are_between, are_no_longer, are_plain, dictionaries_in, listed
 from cacheservice.store import (
     CompressedEntry,
     Dictionary,
@@ -63,18 +63,19 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
             versions.append(change.version)
             plain.append(packed)
         else:
-            message.others.append(_entry_to_proto(change, now))
+            _fill_entry(message.others.add(), change, now)
             message.other_positions.append(position)
+    if any(change.completions for change in changes):
+        message.completions.extend([change.completions for change in changes])
+    if not plain:
+        return
     values, created, expires = unpack_all_plain(plain)
-    completions = [change.completions for change in changes]
-    if any(completions):
-        message.completions.extend(completions)
     message.keys.extend(keys)
     message.versions.extend(versions)
     message.values.extend(values)
     if any(expires):
         message.ttl_ms.extend([time - now if time else 0 for time in expires])
-    if plain and min(created) < now:
+    if any(time < now for time in created):
         message.age_ms.extend([now - time if time < now else 0 for time in created])
 
 
@@ -129,41 +130,50 @@ def _lease_from_proto(lease: peer_pb2.LeaseCopy, size: int) -> LeaseState:
 
 
 def _entries_from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
-    changes: list[Change | None]
-    keys, versions, values = listed(batch.keys), listed(batch.versions), listed(batch.values)
-    ttl_ms = listed(batch.ttl_ms) or [0] * len(keys)
-    age_ms = listed(batch.age_ms) or [0] * len(keys)
-    for field, column in (("versions", versions), ("values", values), ("ttl_ms", ttl_ms), ("age_ms", age_ms)):
-        if len(column) != len(keys):
-            raise InvalidArgument.of(f"copies.{field}", f"as many as keys, {len(keys)}", str(len(column)))
-    positions = listed(batch.other_positions)
-    size = size_of(batch)
-    if len(positions) != len(batch.others) or len({at for at in positions if at < size}) != len(positions):
-        bound = f"{len(batch.others)} positions, from 0 to {size - 1}"
-        raise InvalidArgument.of("copies.other_positions", bound, str(positions[:10]))
-    if keys and not (
-        are_plain(keys)
-        and max(map(len, values)) <= bounds.max_value_bytes
-        and min(versions) >= 1
-        and max(versions) <= decode.MAX_VERSION
-        and max(ttl_ms) <= decode.MAX_AGE_MS
-        and max(age_ms) <= decode.MAX_AGE_MS
-    ):
-        rows = zip(keys, versions, values, ttl_ms, age_ms, strict=True)
-        changes = [_checked(_row(*row), now, bounds) for row in rows]
-    else:
-        created = [now - age for age in age_ms]
-        expires = [now + ttl if ttl else 0 for ttl in ttl_ms]
-        entries = pack_all_plain(values, versions, created, expires)
-        changes = [Change(key, versions[row], entries[row]) for row, key in enumerate(keys)]
-    if not positions:
+    changes = _columns_from_proto(batch, now, bounds)
+    positions, entries = listed(batch.other_positions), listed(batch.others)
+    if not (positions or entries):
         return changes
-    others = dict(zip(positions, batch.others, strict=True))
+    size = len(changes) + len(entries)
+    if len(positions) != len(entries) or len({at for at in positions if at < size}) != len(positions):
+        bound = f"{len(entries)} positions, from 0 to {size - 1}"
+        raise InvalidArgument.of("copies.other_positions", bound, str(positions[:10]))
+    others = {position: entries[row] for row, position in enumerate(positions)}
     plain = iter(changes)
     return [
         _checked(others[position], now, bounds) if position in others else next(plain)
         for position in range(size)
     ]
+
+
+def _columns_from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
+    keys, versions, values = listed(batch.keys), listed(batch.versions), listed(batch.values)
+    ttl_ms = listed(batch.ttl_ms) or [0] * len(keys)
+    age_ms = listed(batch.age_ms) or [0] * len(keys)
+    _check_length("versions", len(versions), len(keys))
+    _check_length("values", len(values), len(keys))
+    _check_length("ttl_ms", len(ttl_ms), len(keys))
+    _check_length("age_ms", len(age_ms), len(keys))
+    if not keys:
+        return []
+    if not (
+        are_plain(keys)
+        and are_no_longer(values, bounds.max_value_bytes)
+        and are_between(versions, 1, decode.MAX_VERSION)
+        and are_between(ttl_ms, 0, decode.MAX_AGE_MS)
+        and are_between(age_ms, 0, decode.MAX_AGE_MS)
+    ):
+        rows = zip(keys, versions, values, ttl_ms, age_ms, strict=True)
+        return [_checked(_row(*row), now, bounds) for row in rows]
+    created = [now - age for age in age_ms]
+    expires = [now + ttl if ttl else 0 for ttl in ttl_ms]
+    entries = pack_all_plain(values, versions, created, expires)
+    return [Change(key, versions[row], entries[row]) for row, key in enumerate(keys)]
+
+
+def _check_length(field: str, length: int, keys: int) -> None:
+    if length != keys:
+        raise InvalidArgument.of(f"copies.{field}", f"as many as keys, {keys}", str(length))
 
 
 def _row(key: str, version: int, value: bytes, ttl_ms: int, age_ms: int) -> peer_pb2.ReplicaEntry:
@@ -179,45 +189,41 @@ def _checked(replica: peer_pb2.ReplicaEntry, now: int, bounds: decode.Bounds) ->
     return _entry_from_proto(replica, now)
 
 
-def _entry_to_proto(change: Change, now: int) -> peer_pb2.ReplicaEntry:
+def _fill_entry(message: peer_pb2.ReplicaEntry, change: Change, now: int) -> None:
+    """Fills an empty message. Most entries have few of the fields, and a default costs as much as a value."""
+    message.key = change.key
     entry = change.entry
     if entry is None:
-        return peer_pb2.ReplicaEntry(
-            key=change.key,
-            version=change.version,
-            removed=True,
-            is_absence=change.kind == ABSENCE,
-            is_check=change.kind == CHECK,
-        )
-    return peer_pb2.ReplicaEntry(
-        key=change.key,
-        version=0 if entry.collection else change.version,
-        value=b"" if entry.collection else entry.value,
-        collection=_collection(change, entry.value) if entry.collection else None,
-        ttl_ms=max(0, entry.expires - now) if entry.expires else 0,
-        stale=bool(entry.expires) and entry.expires <= now,
-        stale_ms=_remaining_ms(entry, entry.stale_ms, now),
-        stale_if_error_ms=_remaining_ms(entry, entry.stale_if_error_ms, now),
-        absent=entry.absent,
-        load_ms=entry.load_ms,
-        age_ms=max(0, now - entry.created),
-        tags=entry.tags,
-    )
+        message.version, message.removed = change.version, True
+        message.is_absence, message.is_check = change.kind == ABSENCE, change.kind == CHECK
+        return
+    if entry.collection:
+        _fill_collection(message.collection, change, entry.value)
+    else:
+        message.version, message.value = change.version, entry.value
+    if entry.expires:
+        message.ttl_ms, message.stale = max(0, entry.expires - now), entry.expires <= now
+    if entry.stale_ms or entry.stale_if_error_ms:
+        message.stale_ms = _remaining_ms(entry, entry.stale_ms, now)
+        message.stale_if_error_ms = _remaining_ms(entry, entry.stale_if_error_ms, now)
+    if entry.absent or entry.load_ms:
+        message.absent, message.load_ms = entry.absent, entry.load_ms
+    if entry.created < now:
+        message.age_ms = now - entry.created
+    if entry.tags:
+        message.tags.extend(entry.tags)
 
 
-def _collection(change: Change, value: bytes) -> peer_pb2.CollectionCopy:
-    patch = change.patch
-    if patch is None:
-        return peer_pb2.CollectionCopy(version=change.version, value=value)
-    return peer_pb2.CollectionCopy(
-        version=change.version,
-        patch=peer_pb2.ValuePatch(
-            base_version=patch.base,
-            starts=[start for start, _ in patch.spans],
-            ends=[end for _, end in patch.spans],
-            inserts=patch.inserts,
-        ),
-    )
+def _fill_collection(message: peer_pb2.CollectionCopy, change: Change, value: bytes) -> None:
+    message.version = change.version
+    if change.patch is None:
+        message.value = value
+        return
+    patch = message.patch
+    patch.base_version = change.patch.base
+    patch.starts.extend([start for start, _ in change.patch.spans])
+    patch.ends.extend([end for _, end in change.patch.spans])
+    patch.inserts.extend(change.patch.inserts)
 
 
 def _remaining_ms(entry: Entry, past_expiry_ms: int, now: int) -> int:
@@ -238,7 +244,7 @@ def _entry_from_proto(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
         expires=now + replica.ttl_ms if replica.ttl_ms or replica.stale else 0,
         stale_ms=replica.stale_ms,
         load_ms=replica.load_ms,
-        tags=tuple(replica.tags),
+        tags=tuple(listed(replica.tags)),
         stale_if_error_ms=replica.stale_if_error_ms,
         absent=replica.absent,
         collection=is_collection,
@@ -246,8 +252,8 @@ def _entry_from_proto(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
     change = Change.of(replica.key, entry)
     if is_collection and replica.collection.HasField("patch"):
         patch = replica.collection.patch
-        spans = list(zip(patch.starts, patch.ends, strict=True))
-        change.patch = Patch(patch.base_version, spans, list(patch.inserts))
+        spans = list(zip(listed(patch.starts), listed(patch.ends), strict=True))
+        change.patch = Patch(patch.base_version, spans, listed(patch.inserts))
     return change
 
 

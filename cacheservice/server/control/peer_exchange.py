@@ -19,19 +19,20 @@ from cacheservice.errors import (
     NodeIdMismatch,
     WrongOwner,
 )
+from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Result
 from cacheservice.node.primary import Primary
+from cacheservice.node.replication.replica import Replica
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.columns import Errors, Reads, Writes
-from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import MaybePending, internal_error, remaining_ms
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs.decode import Bounds
-from cacheservice.server.codecs.exchange import pending_response
+from cacheservice.server.codecs.exchange import ResponseHeads, pending_response
 from cacheservice.server.codecs.peer import identify_forwarded, operation_from_proto
 from cacheservice.server.codecs.replication import ReplicaDecompressor
 from cacheservice.server.config import PEER_SLACK, Settings
@@ -64,7 +65,8 @@ class PeerExchange:
         topics: Callable[[peer_pb2.TopicsRequest], peer_pb2.TopicsResponse],
     ) -> None:
         self._node = node
-        self._ring_epoch = node.ring_epoch
+        self._ownership: Ownership = node.ownership
+        self._replica: Replica = node.replica
         self._gossip = gossip
         self._clock = clock
         self._gateway = gateway
@@ -79,7 +81,7 @@ class PeerExchange:
         """Limits for replicated entries. Their primaries have applied their own max_value_bytes."""
         self._max_response_bytes = int(settings.max_message_bytes)
         self._default_timeout_ms = gateway.default_timeout_ms
-        self._takes_compressed = node.shard.compression.is_on
+        self._heads = ResponseHeads(_Response(takes_compressed=node.shard.compression.is_on))
         self._dictionaries = LRUCache[tuple[int, str, int], Dictionary](MAX_DICTIONARIES)
         """Recently received compression dictionaries, shared between streams."""
 
@@ -145,7 +147,7 @@ class PeerExchange:
             raise ClusterIdMismatch.of(self._cluster_id, header.cluster_id)
         if header.to_node != self._node_id:
             raise NodeIdMismatch.of(self._node_id, header.to_node)
-        if header.ring_epoch != self._ring_epoch():
+        if header.ring_epoch != self._ownership.ring_epoch():
             self._gossip.peer_differs(header.from_node)
 
     def _begin_owned(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
@@ -199,17 +201,13 @@ class PeerExchange:
     def _replicate(
         self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
     ) -> MaybePending:
-        header = request.replicate.header
+        replicate = request.replicate
+        header, copies = replicate.header, replicate.copies
         self.check(header)
         timeout_ms = request.timeout_ms or self._default_timeout_ms
-        held = self._store_valid(
-            request.replicate.copies,
-            self._changes(request, request.replicate.copies, decompressor),
-            lambda changes: self._node.replica.apply_replicated(
-                changes, header.from_node, request.term, timeout_ms
-            ),
-        )
-        return self._respond(request, held, _replicate_response)
+        changes = self._changes(request, copies, decompressor)
+        held = self._replica.apply_replicated(_valid(changes), header.from_node, request.term, timeout_ms)
+        return self._respond(request, self._reject_invalid(copies, changes, held), _replicate_response)
 
     def _held(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
         asked = request.held
@@ -217,7 +215,7 @@ class PeerExchange:
         decode.batch_size("keys", asked.keys)
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         keys = codec.listed(asked.keys)
-        held = self._node.replica.versions(
+        held = self._replica.versions(
             keys, asked.header.from_node, request.term, are_used=asked.are_used, timeout_ms=timeout_ms
         )
         return self._respond(request, held, _held_response)
@@ -227,18 +225,16 @@ class PeerExchange:
     ) -> MaybePending:
         sent = request.hand_over
         self.check(sent.header)
-        accept_handoff = partial(
-            self._node.replica.accept_handoff,
+        changes = self._changes(request, sent.copies, decompressor)
+        held = self._replica.accept_handoff(
+            _valid(changes),
             if_room=sent.if_room,
             sender=sent.header.from_node,
             term=request.term,
             sender_entries=sent.sender_entries,
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
-        changes = self._changes(request, sent.copies, decompressor)
-        return self._respond(
-            request, self._store_valid(sent.copies, changes, accept_handoff), _handoff_response
-        )
+        return self._respond(request, self._reject_invalid(sent.copies, changes, held), _handoff_response)
 
     def _reading(self, request: peer_pb2.ReadingRequest) -> peer_pb2.ReadingResponse:
         self.check(request.header)
@@ -269,30 +265,25 @@ class PeerExchange:
     def _serialize(
         self, request: peer_pb2.PeerServiceExchangeRequest, response: peer_pb2.PeerServiceExchangeResponse
     ) -> bytes:
-        response.request_id = request.request_id
-        response.ring_epoch = self._ring_epoch()
-        response.clock_ms = clock_ms()
-        if self._takes_compressed:
-            response.takes_compressed = True
-        return response.SerializeToString()
+        body: bytes = response.SerializeToString()
+        return self._heads.of(request.request_id, self._ownership.ring_epoch()) + body
 
     def error_response(self, request: peer_pb2.PeerServiceExchangeRequest, error: CacheServiceError) -> bytes:
         return self._serialize(request, _Response(error=to_status(error)))
 
-    def _store_valid(
-        self,
-        sent: peer_pb2.Copies,
-        changes: list[Change | None],
-        store: Callable[[list[Change]], MaybeDeferred[list[int]]],
+    def _reject_invalid(
+        self, sent: peer_pb2.Copies, changes: list[Change | None], held: MaybeDeferred[list[int]]
     ) -> MaybeDeferred[list[int]]:
-        """Stores the valid changes. Returns each key's version afterwards, or 0 for an invalid one (None)."""
-        kept = [change for change in changes if change is not None]
-        held = store(kept)
-        if len(kept) == len(changes):
+        """Rejects the invalid changes (None), and adds a 0 for each to the versions of the valid ones."""
+        if all(change is not None for change in changes):
             return held
         for key, version in replication.rejected(sent, changes):
             self._node.shard.reject(key, version)
         return then(held, partial(_with_refused, changes))
+
+
+def _valid(changes: list[Change | None]) -> list[Change]:
+    return [change for change in changes if change is not None]
 
 
 def _held_response(versions: list[int]) -> _Response:
@@ -300,7 +291,9 @@ def _held_response(versions: list[int]) -> _Response:
 
 
 def _replicate_response(versions: list[int]) -> _Response:
-    return _Response(replicate=peer_pb2.ReplicateResponse(versions=versions))
+    response = _Response()
+    response.replicate.versions.extend(versions)
+    return response
 
 
 def _handoff_response(versions: list[int]) -> _Response:

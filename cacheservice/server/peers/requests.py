@@ -275,29 +275,34 @@ class RequestBatcher:
         stream = call.stream
         try:
             while self._pending and not stream.is_blocked and (requests := self._take()):
-                self._last_id += 1
-                self._in_flight[self._last_id] = requests
-                for each in requests:
-                    each.was_sent = True
-                if requests[0].kind:
-                    self._blocking[self._last_id] = requests[0].kind, self._loop.time()
-                    if self._timer is None:
-                        self._timer = self._loop.call_later(SLOW_SECONDS, self._unblock_slow)
-                message = self._message(requests[0], [row for each in requests for row in each.rows])
-                message.request_id = self._last_id
-                message.timeout_ms = max([each.timeout_ms for each in requests])
-                if not requests[0].has_changes:
-                    message.deadline_ms = call.clock.deadline_ms(min([each.deadline for each in requests]))
-                if self._silent_since == inf:
-                    self._silent_since = self._loop.time()
-                    self._expire_by(self._silent_since + SILENT_SECONDS)
-                for each in requests:
-                    if each.traces and len(message.traceparents) < MAX_TRACES:
-                        message.traceparents.extend(each.traces)
-                stream.send(message.SerializeToString())
+                stream.send(self._start(requests, call))
         except Exception:
             _log.exception("bug in a stream to a peer; reopening it")
             call.cancel()
+
+    def _start(self, requests: list[PeerRequest], call: OpenCall) -> bytes:
+        """Records that the requests are in flight, and returns their serialised message."""
+        first, now = requests[0], self._loop.time()
+        self._last_id += 1
+        self._in_flight[self._last_id] = requests
+        if first.kind:
+            self._blocking[self._last_id] = first.kind, now
+            if self._timer is None:
+                self._timer = self._loop.call_later(SLOW_SECONDS, self._unblock_slow)
+        if self._silent_since == inf:
+            self._silent_since = now
+            self._expire_by(now + SILENT_SECONDS)
+        message = self._message(first, [row for each in requests for row in each.rows])
+        timeout_ms, deadline = 0, inf
+        for each in requests:
+            each.was_sent = True
+            timeout_ms, deadline = max(timeout_ms, each.timeout_ms), min(deadline, each.deadline)
+            if each.traces and len(message.traceparents) < MAX_TRACES:
+                message.traceparents.extend(each.traces)
+        message.request_id, message.timeout_ms = self._last_id, timeout_ms
+        if not first.has_changes:
+            message.deadline_ms = call.clock.deadline_ms(deadline)
+        return message.SerializeToString()
 
     def _message(self, first: PeerRequest, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
         if self._compressor is None or not first.has_changes:
@@ -342,8 +347,9 @@ class RequestBatcher:
 
     def receive(self, message: bytes) -> None:
         response = peer_pb2.PeerServiceExchangeResponse.FromString(message)
-        requests = self._in_flight.pop(response.request_id, [])
-        self._unblock(response.request_id)
+        request_id: int = response.request_id
+        requests = self._in_flight.pop(request_id, [])
+        self._unblock(request_id)
         self._silent_since = self._loop.time() if self._in_flight else inf
         if self._call is not None:
             self._call.clock.observe(response.clock_ms)
@@ -460,7 +466,7 @@ class ReplicateRequests:
 
 
 def _versions(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
-    return list(response.replicate.versions)
+    return listed(response.replicate.versions)
 
 
 def _failed(node_id: str, request: PeerRequest, error: Exception) -> None:

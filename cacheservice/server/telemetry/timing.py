@@ -9,7 +9,7 @@ from random import Random
 from time import monotonic, perf_counter
 from typing import Any, Final, Protocol
 
-from cacheservice.latency import CALL_WAITS, OWNERS, CallWaits
+from cacheservice.latency import CALL_WAITS, OWNERS, CallWaits, waits_of_next_call
 from cacheservice.node.shard.stats.sampler import Sampler
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.server import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
@@ -90,13 +90,9 @@ class _SlowLogged:
         self._slow_calls = slow_calls
         self._method = method
         self._work = work
-        self._waits = CallWaits(slow_calls.now)
-        """Wait accounting for the next call. Synchronous calls never wait, so they can share one object."""
 
     def call(self, request: Any, context: Any) -> Any:
-        waits = self._waits
-        if CALL_WAITS.get() is not waits:
-            CALL_WAITS.set(waits)
+        waits = waits_of_next_call(self._slow_calls.now)
         queued = context.seconds_since_arrival()
         try:
             response = self._work(request, context)
@@ -104,7 +100,7 @@ class _SlowLogged:
             self._ended(request, context, waits, queued)
             raise
         if isinstance(response, PendingResponse) or is_awaitable(response):
-            self._waits = CallWaits(self._slow_calls.now)
+            waits.is_taken = True
             return _after(response, partial(self._ended, request, context, waits, queued))
         self._ended(request, context, waits, queued)
         return response

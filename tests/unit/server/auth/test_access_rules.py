@@ -117,7 +117,7 @@ def test_many_forbidden_or_invalid_keys_share_an_error(tmp_path: Path) -> None:
     """One error each stopped the node for seconds."""
     (tmp_path / "access.toml").write_text(NODES + '[applications."*"]\nread = ["a:"]\n')
     access = Access(AccessFile(tmp_path / "access.toml"))
-    caller = access.authenticate((), "", "")
+    caller = access.authenticate((), "")
     assert list(access.denied_keys(caller, ["a:1", "c:1", "a:2", ""], reads=True, writes=False)) == [1, 3]
     keys = [""] * 5_000
     for errors in (
