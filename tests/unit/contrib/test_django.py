@@ -87,6 +87,8 @@ def test_durations_and_numbers_of_any_size(node: str) -> None:
     cache.set("number", 1)
     with pytest.raises(OverflowError, match="delta must be"):
         cache.incr("number", 2**70)
+    with pytest.raises(OverflowError, match="delta must be"):
+        asyncio.run(cache.aincr("number", 2**70))
     text: Any = "60"
     with pytest.raises(TypeError, match="timeout must be a number of seconds or a timedelta, not str"):
         cache.set("number", 1, text)
@@ -307,9 +309,10 @@ def test_a_value_that_is_too_large_takes_the_old_one_away(
 ) -> None:
     cache = cache_at(node, "large")
     large = b"x" * 9_000_000
-    cache.set("page", b"old", 60)
-    cache.set("page", large, 60)
-    assert cache.get("page") is None
+    for set_one in (cache.set, lambda *arguments: asyncio.run(cache.aset(*arguments))):
+        cache.set("page", b"old", 60)
+        set_one("page", large, 60)
+        assert cache.get("page") is None
     for set_many in (cache.set_many, lambda data: asyncio.run(cache.aset_many(data))):
         cache.set_many({"page": b"old", "other": 0})
         assert set_many({"page": large, "other": 1}) == ["page", "other"]
