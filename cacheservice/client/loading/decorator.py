@@ -268,6 +268,7 @@ _MAX_UNHASHED_BYTES: Final = MAX_KEY_BYTES - _MAX_CHARACTER_BYTES
 """Maximum size of a key without a hash, in bytes. Keys with a hash are longer, so the two never collide."""
 _SEPARATOR: Final = ":"
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+_BY_POSITION: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _BY_NAME: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 _UNAMBIGUOUS_TYPES: Final = (
@@ -310,6 +311,8 @@ class CallKeys:
         """
         self._name = getattr(function, "__qualname__", repr(function))
         self._signature = signature_of(function)
+        self._names = tuple(self._signature.parameters)
+        self._is_positional = all(each.kind in _BY_POSITION for each in self._signature.parameters.values())
         self._tags = tuple(tags)
         ignored = tuple(ignore)
         for template in (*((key,) if isinstance(key, str) else ()), *self._tags):
@@ -348,6 +351,8 @@ class CallKeys:
         return self._template.render(self._named(arguments, keywords))
 
     def _named(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
+        if self._is_positional and not keywords and len(arguments) == len(self._names):
+            return dict(zip(self._names, arguments, strict=True))  # Several times as fast as `bind`.
         bound = self._signature.bind(*arguments, **keywords)
         bound.apply_defaults()
         return bound.arguments
@@ -420,7 +425,7 @@ class _Field:
     format: str
 
     def text(self, named: Mapping[str, Any]) -> str:
-        value, _ = Formatter().get_field(self.name, (), named)
+        value = named[self.name] if self.name in named else Formatter().get_field(self.name, (), named)[0]
         if not (self.conversion or self.format):
             return _text(value, self.declared, self.name)
         return format(Formatter().convert_field(value, self.conversion), self.format)
@@ -455,9 +460,10 @@ class _Template:
         return cls(tuple(literals), tuple(found), escaped)
 
     def render(self, named: Mapping[str, Any]) -> str:
-        first, *others = self.literals
-        texts = (self.escaped.sub(_escape, field.text(named)) for field in self.fields)
-        return first + "".join(text + literal for text, literal in zip(texts, others, strict=True))
+        key = self.literals[0]
+        for position, field in enumerate(self.fields, 1):
+            key += self.escaped.sub(_escape, field.text(named)) + self.literals[position]
+        return key
 
 
 def _escape(match: re.Match[str]) -> str:
