@@ -131,8 +131,8 @@ def rates(
                 yield this(seconds), theirs
 
 
-def measure(load: Load, systems: tuple[System, System], rounds: int, seconds: float) -> None:
-    seen = [pair for _ in range(STARTS) for pair in rates(load, systems, rounds // STARTS, seconds)]
+def measure(load: Load, systems: tuple[System, System], starts: int, rounds: int, seconds: float) -> None:
+    seen = [pair for _ in range(starts) for pair in rates(load, systems, rounds // starts, seconds)]
     ratios = [ours / theirs if theirs else inf for ours, theirs in seen]
     low, middle, high = quantiles(ratios, n=4)
     medians = " and ".join(f"{median(column):,.0f}/s" for column in zip(*seen, strict=True))
@@ -155,11 +155,12 @@ def options_of(description: str | None, rounds: int, seconds: float) -> argparse
 def main() -> None:
     parser = options_of(__doc__, rounds=100, seconds=0.25)
     parser.add_argument("other", type=Path)
+    parser.add_argument("--starts", type=int, default=STARTS, help="of the processes, for each load")
     options = parser.parse_args()
     systems = partial(loaded, Path.cwd()), partial(loaded, options.other.resolve())
     for load in LOADS:
         if options.only in load.name:
-            measure(load, systems, options.rounds, options.seconds)
+            measure(load, systems, options.starts, options.rounds, options.seconds)
 
 
 if __name__ == "__main__":
