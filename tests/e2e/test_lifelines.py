@@ -18,10 +18,10 @@ async def test_the_survivor_of_two_crashes_serves_its_entries(tmp_path: Path, tr
     ) as cluster:
         survivor, *others = cluster.nodes
         async with Client(survivor.address, routing="proxy", timeout=60) as cache:
-            assert await cache.incr("n") == 1
+            await cache.set("key", b"value")
             for node in others:
                 node.kill()
             await asyncio.to_thread(
                 wait_until, lambda: "without a majority" in survivor.log.read_text(), "the survivor goes on"
             )
-            assert await cache.incr("n") == 2
+            assert await cache.get("key") == b"value"

@@ -533,9 +533,10 @@ class Agreement:
         statuses[self._node_id] = self._status(-1)
         closed = {each for each, is_closed in self.unreachable.items() if is_closed}
         starting = {each for each, status in statuses.items() if not (status.place or status.is_leaving)}
-        alive = self._peers.view.active.union(statuses) - closed - starting
+        ended = Survey(statuses).ended() - statuses.keys()
+        alive = self._peers.view.active.union(statuses) - closed - ended - starting
         # A firewall can feign a closed port, and a proxy the end of a lifeline, so it takes both.
-        stopped = frozenset(starting | Survey(statuses).ended() & (closed | self._peers.view.left - alive))
+        stopped = frozenset(starting | ended & (closed | self._peers.view.left))
         return Survey(statuses, alive, self._dead() - alive, self._overdue(), stopped=stopped)
 
     async def _propose(self, survey: Survey, participants: frozenset[str], ballot: int) -> bool:
