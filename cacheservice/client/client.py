@@ -6,7 +6,7 @@ import asyncio
 import builtins
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from itertools import starmap
@@ -50,7 +50,7 @@ from cacheservice.client.locks import DEFAULT_TTL_SECONDS, Lock
 from cacheservice.client.near_cache.reads import NearReads, read_collection
 from cacheservice.client.near_cache.store import NearCache, cached_prefixes
 from cacheservice.client.scan import Scan
-from cacheservice.client.telemetry import ClientTelemetry
+from cacheservice.client.telemetry import ClientTelemetry, Span
 from cacheservice.client.topics import Subscription, checked_timeout
 from cacheservice.client.values.arguments import (
     Duration,
@@ -81,7 +81,6 @@ from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
-from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -109,7 +108,8 @@ their own.
 """
 
 _MISSING = object()
-_NO_COPIES = nullcontext()
+_NO_COPIES = Span()
+"""Does nothing, like `nullcontext`, but is compiled."""
 _OPTIONS = (
     "_options",
     "_is_direct",
@@ -239,6 +239,13 @@ class Client(Generic[Value]):
         if self._has_telemetry:
             sdk.observe(self, Client._start_telemetry)
 
+    def _take_over(self, previous: Client[Any]) -> None:
+        """Continues with the members and the loads of a client whose event loop has ended."""
+        self.nodes.take_over(previous.nodes)
+        self._watch.cluster_id = previous._watch.cluster_id
+        self.loads.take_over(previous.loads)
+        self.collection_loads.take_over(previous.collection_loads)
+
     def _start_telemetry(self, instruments: Telemetry) -> None:
         """Starts recording spans and metrics. Called from any thread once an OpenTelemetry SDK is set up."""
         self._telemetry.enable(instruments)
@@ -289,11 +296,6 @@ class Client(Generic[Value]):
     def placement(self) -> Placement | None:
         """The ring and its members; None while they are unknown, and with proxy routing. Thread-safe."""
         return self._watch.placement if self._is_direct else None
-
-    @property
-    def allows_direct_reads(self) -> bool:
-        """Whether a DirectReader may bypass this client: it has no telemetry, near cache or replica reads."""
-        return not (self._telemetry.is_enabled or self._nearest or self._hedges or self._near is not None)
 
     @property
     def undecodable_values(self) -> int:
@@ -1089,12 +1091,19 @@ class Client(Generic[Value]):
                 return await self._execute(NonIdempotentBatch, key, operation, request.ByteSize())
 
     async def _pop(self, pop: Pop) -> Any:
-        self._router()  # Binds the client to the running event loop.
-        await self._pops.settle(pop.request.key, self._timeout)
-        return await self._pops.run(pop)
+        key = pop.request.key
+        router = self._router()
+        if key in self._pops.undoing:
+            await self._pops.settle(key, self._timeout)
+        with self._telemetry.span(name_of(pop.request)), self._writing((key,)):
+            response = router.stream(key).execute(NonIdempotentBatch, key, operation_of(pop.request), 0)
+            await self._pops.track(pop, response)
+            return response.result()
 
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         self._loading()  # Binds the client to the running event loop.
+        if pop.was_cut_off(asyncio.get_running_loop()):
+            pop.response = self._router().retry_last(operation_of(pop.request), pop.sent_at)
         self._pops.undo(pop)
         if wait:
             await self._pops.settle(pop.request.key)
@@ -1263,7 +1272,7 @@ class Client(Generic[Value]):
             rpc, idempotent=idempotent, timeout=self._timeout + extra_seconds, first=first
         )
 
-    async def _execute(
+    def _execute(
         self,
         kind: type[OperationBatch],
         key: str,
@@ -1272,7 +1281,7 @@ class Client(Generic[Value]):
         extra_seconds: float = 0,
         *,
         nearest: bool = False,
-    ) -> Any:
+    ) -> Awaitable[Any]:
         """Executes an operation on the key, whose value has `size` bytes. Returns the response to it.
 
         It is batched, unless it is too large or `extra_seconds` changes its timeout: then it is a unary call.
@@ -1280,7 +1289,18 @@ class Client(Generic[Value]):
         router = self._router()
         stream = router.nearest_stream(key) if nearest else router.stream(key)
         if size <= MAX_ON_STREAM and not extra_seconds:
-            return await stream.execute(kind, key, operation, size)
+            return stream.execute(kind, key, operation, size)
+        return self._execute_unary(kind, key, operation, stream.address, extra_seconds)
+
+    async def _execute_unary(
+        self,
+        kind: type[OperationBatch],
+        key: str,
+        operation: pb.KeyOperation,
+        first: str,
+        extra_seconds: float,
+    ) -> Any:
+        router = self._router()
         if kind is not LookupBatch:
             extra_seconds -= await self._wait_while(
                 lambda router: router.abandoned.blocks(key) or key in router.cancelled_keys(), extra_seconds
@@ -1289,11 +1309,9 @@ class Client(Generic[Value]):
         deadline = asyncio.get_running_loop().time() + timeout
         try:
             if not kind.idempotent:
-                return await self.nodes.call_once(call.send, timeout, stream.address)
-            return await self._call(
-                call.send, idempotent=True, first=stream.address, extra_seconds=extra_seconds
-            )
-        except (asyncio.CancelledError, CacheServiceError) as error:
+                return await self.nodes.call_once(call.send, timeout, first)
+            return await self._call(call.send, idempotent=True, first=first, extra_seconds=extra_seconds)
+        except BaseException as error:
             is_settled = isinstance(error, CacheServiceError) and not (
                 call.is_retry or is_inconclusive(error)
             )
@@ -1324,9 +1342,9 @@ class Client(Generic[Value]):
         response.add_done_callback(consume_exception)
         try:
             return await asyncio.shield(response)
-        except (asyncio.CancelledError, CallFailed):
+        except BaseException:
             call = AbandonedCall(name, is_topic, expires_at, response)
-            if call.is_in_flight and not self._is_closed:
+            if call.is_in_flight and not (self._is_closed or loop.is_closed()):
                 self._router().abandon_call(call)
             raise
 
@@ -1411,11 +1429,15 @@ class Client(Generic[Value]):
             response = await self._execute(kind, key, operation, size, extra_seconds)
         return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)
 
-    def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
+    def _writing(self, keys: Collection[str]) -> AbstractContextManager[object]:
         return _NO_COPIES if self._near is None else self._near.copies.writing(keys)
 
-    def _invalidating(self) -> AbstractContextManager[None]:
+    def _invalidating(self) -> AbstractContextManager[object]:
         return _NO_COPIES if self._near is None else self._near.copies.invalidating()
+
+    async def _clear_near_cache(self) -> None:
+        with self._invalidating():
+            pass
 
     def _start_watching(self) -> None:
         sdk.detect()

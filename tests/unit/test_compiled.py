@@ -15,7 +15,9 @@ ROOT = Path(__file__).resolve().parents[2]
 HOT_PATH = (
     "client/batching",
     "client/cluster",
-    "client/sync/direct_reads.py",
+    "client/sync/driver.py",
+    "client/sync/reactor.py",
+    "client/sync/session.py",
     "client/telemetry.py",
     "client/values/keys.py",
     "clock.py",

@@ -6,7 +6,6 @@ import os
 from abc import ABC, abstractmethod
 from asyncio import Future
 from collections.abc import Awaitable, Callable, Sequence
-from enum import IntEnum, auto
 from itertools import repeat
 from math import ceil
 from time import monotonic
@@ -14,7 +13,13 @@ from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from google.rpc.status_pb2 import Status
 
-from cacheservice.client.batching.callers import JoinedCallers, MultiKeyCaller, ResultReceiver, SharedRows
+from cacheservice.client.batching.callers import (
+    JoinedCallers,
+    MultiKeyCaller,
+    ResultReceiver,
+    SharedRows,
+    check_rows,
+)
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import NO_RESPONSE, is_inconclusive, outcome_unknown
 from cacheservice.client.values.results import SetResult
@@ -34,7 +39,8 @@ from cacheservice.wire import from_status
 
 _RETRYABLE = (Unavailable, NoOwnerReachable, NotReady, WrongOwner)
 """Errors after which an operation may be retried on another node."""
-NO_VALUE = (pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_ABSENT)
+_MISS: Final[int] = pb.GET_OUTCOME_MISS
+NO_VALUE: Final = (pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_ABSENT)
 """Outcomes of reads that return no value."""
 _new_tuple: Final[Any] = tuple.__new__
 """Creates a named tuple in half the time of its own constructor, which is interpreted."""
@@ -43,12 +49,12 @@ Deadlines = tuple[float, float]
 """A batch's deadline, and the time at which it fails over to another node, by the event loop's clock."""
 
 
-class Slot(IntEnum):
-    """Classes of batches, each with its own limit on the number in flight to one node."""
+# Classes of batches, each with its own limit on the number in flight to one node.
+READS: Final = 0
+CHANGES: Final = 1
+MULTI_KEY: Final = 2
 
-    READS = auto()
-    CHANGES = auto()
-    MULTI_KEY = auto()
+NONE_TRIED: Final[frozenset[str]] = frozenset()
 
 
 class Batch(ABC):
@@ -80,7 +86,7 @@ class Batch(ABC):
         self.keys = keys
         self.receiver = receiver
         self.deadline, self.failover_at = deadlines
-        self.tried: frozenset[str] = frozenset()
+        self.tried = NONE_TRIED
         """Addresses of the nodes that have failed this batch in the current round."""
         self.rounds = 0
         """Number of times that all nodes were tried without success."""
@@ -122,11 +128,11 @@ class Batch(ABC):
         return ()
 
     @property
-    def slot(self) -> Slot:
+    def slot(self) -> int:
         """The in-flight limit that applies to this batch."""
         if self.is_multi_key:
-            return Slot.MULTI_KEY
-        return Slot.CHANGES if self.changed else Slot.READS
+            return MULTI_KEY
+        return CHANGES if self.changed else READS
 
     def mark_sent(self, now: float, node: str, *, deduplicates: bool = False) -> None:
         """Records that the batch is sent to the address `node`."""
@@ -283,7 +289,7 @@ def values_in(columns: pb.GetResultColumns) -> list[bytes | None]:
         return values
     return [
         None if outcome in NO_VALUE else value
-        for outcome, value in zip(columns.outcomes, values, strict=True)
+        for outcome, value in zip(columns.outcomes[:], values, strict=True)
     ]
 
 
@@ -320,8 +326,10 @@ class WriteBatch(Batch):
         columns = request.set
         columns.keys.extend(self.keys)
         columns.values.extend(self.values)
-        columns.ttl_ms.extend(_shortened(self.ttl_ms))
-        columns.stale_ms.extend(_shortened(self.stale_ms))
+        if any(self.ttl_ms):
+            columns.ttl_ms.extend(_shortened(self.ttl_ms))
+        if any(self.stale_ms):
+            columns.stale_ms.extend(_shortened(self.stale_ms))
 
     @property
     def changed(self) -> Sequence[str]:
@@ -329,8 +337,9 @@ class WriteBatch(Batch):
 
     def results(self, response: pb.ExchangeResponse) -> list[SetResult]:
         columns = response.set
-        rows = zip(repeat(True), columns.versions[:], columns.replicas[:], strict=False)
-        return list(map(_new_tuple, repeat(SetResult), rows))
+        versions: list[Any] = columns.versions[:]
+        replicas: list[Any] = columns.replicas[:]
+        return [_new_tuple(SetResult, (True, version, replicas[row])) for row, version in enumerate(versions)]
 
     def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
         return WriteBatch(
@@ -377,10 +386,8 @@ def _window_ms(seconds: float) -> int:
 
 
 def _shortened(column: list[int]) -> list[int]:
-    """Shortens a column of equal elements to a single one, or to none if they are 0."""
-    if column.count(column[0]) < len(column):
-        return column
-    return column[:1] if column[0] else []
+    """Shortens a column of equal elements to a single one."""
+    return column if column.count(column[0]) < len(column) else column[:1]
 
 
 class Versioned(NamedTuple):
@@ -468,15 +475,16 @@ class LeasedSharedRows(SharedRows):
         self._release_lease = release_lease
 
     def done(self, keys: Sequence[str], results: Sequence[LeasedRead]) -> None:
-        for key, futures, found in zip(keys, self.rows, results, strict=True):
-            left = found
+        check_rows(results, len(self.rows))
+        for row, futures in enumerate(self.rows):
+            left = results[row]
             for future in futures:
                 if not future.done():
                     future.set_result(left)
                     if left.token:
                         left = left._replace(token=b"")
             if left.token:
-                self._release_lease(key, left.token)
+                self._release_lease(keys[row], left.token)
 
     def select(self, rows: Sequence[int]) -> LeasedSharedRows:
         return LeasedSharedRows([self.rows[row] for row in rows], self._release_lease)
@@ -515,13 +523,19 @@ class LeasedReadBatch(ReadBatch):
 
     def results(self, response: pb.ExchangeResponse) -> list[Any]:
         columns = response.get
-        found = [
-            LeasedRead(None if outcome in NO_VALUE else value, outcome != pb.GET_OUTCOME_MISS)
-            for outcome, value in zip(columns.outcomes, columns.values, strict=True)
+        values: list[bytes] = columns.values[:]
+        outcomes: list[Any] = columns.outcomes[:]
+        check_rows(values, len(outcomes))
+        found: list[Any] = [
+            _new_tuple(
+                LeasedRead,
+                (None if outcome in NO_VALUE else values[row], outcome != _MISS, b"", None, None, 0),
+            )
+            for row, outcome in enumerate(outcomes)
         ]
-        for lease in columns.leases:
+        for lease in columns.leases[:]:
             found[lease.index] = found[lease.index]._replace(token=lease.token, lease_ms=lease.lease_ms)
-        for at in columns.load_failures:
+        for at in columns.load_failures[:]:
             found[at.index] = found[at.index]._replace(failure=at.failure)
         return found
 

@@ -14,11 +14,11 @@ from abc import ABC, abstractmethod
 from asyncio import Future
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeVar
 
 from cacheservice.client.batching.batch import (
+    READS,
     Batch,
     Deadlines,
     DeleteBatch,
@@ -31,7 +31,6 @@ from cacheservice.client.batching.batch import (
     OperationBatch,
     ReadBatch,
     ReleaseLease,
-    Slot,
     WriteBatch,
 )
 from cacheservice.client.batching.callers import SharedRows, SingleKeyCallers
@@ -46,10 +45,12 @@ Item = TypeVar("Item")
 class OpenBatch(ABC):
     """A batch that still accepts operations. Its first operation sets the deadlines for all."""
 
-    __slots__ = ("deadlines",)
+    __slots__ = ("deadlines", "position")
 
     def __init__(self) -> None:
         self.deadlines: Deadlines = (0.0, 0.0)
+        self.position = 0
+        """Position in the flush order."""
 
     @abstractmethod
     def __len__(self) -> int:
@@ -102,9 +103,10 @@ class OpenSharedReads(OpenBatch):
         return len(self.rows)
 
     def take(self, count: int) -> Batch:
-        rows = self.rows
-        taken = dict(islice(rows.items(), count))
-        self.rows = dict(islice(rows.items(), count, None))
+        taken, self.rows = self.rows, {}
+        if count < len(taken):
+            self.rows = dict(islice(taken.items(), count, None))
+            taken = dict(islice(taken.items(), count))
         return self._kind(list(taken), self._waiting(list(taken.values())), self.deadlines, self._nearest)
 
 
@@ -136,13 +138,11 @@ class OpenWrites(OpenBatch):
 class OpenOperations(OpenBatch):
     """An open batch of KeyOperation messages."""
 
-    __slots__ = ("_kind", "futures", "keys", "operations", "position")
+    __slots__ = ("_kind", "futures", "keys", "operations")
 
-    def __init__(self, kind: type[OperationBatch], position: int) -> None:
+    def __init__(self, kind: type[OperationBatch]) -> None:
         super().__init__()
         self._kind = kind
-        self.position = position
-        """Position in the flush order."""
         self.keys: list[str] = []
         self.operations: list[pb.KeyOperation] = []
         self.futures: list[Future[Any]] = []
@@ -174,12 +174,6 @@ MIN_BATCH_KEYS: Final = 16
 _READ_KINDS: Final = 4
 _WRITES: Final = 4
 _DELETES: Final = 5
-_FLUSH_POSITIONS: Final[dict[type[OperationBatch], int]] = {
-    LookupBatch: 3,
-    OperationBatch: 6,
-    NonIdempotentBatch: 7,
-}
-"""Position in the flush order, by type of operation batch."""
 
 
 class Batcher:
@@ -199,16 +193,18 @@ class Batcher:
     ) -> None:
         self._new_future = new_future
         self._deadlines = deadlines
-        self._reads = OpenRows(partial(ReadBatch, nearest=nearest))
+        self._reads = OpenRows(lambda keys, callers, times: ReadBatch(keys, callers, times, nearest))
         self._hot = OpenSharedReads(HotReadBatch, SharedRows, nearest=True)
         self._leased = OpenSharedReads(
-            leased, partial(LeasedSharedRows, release_lease=release_lease), nearest=False
+            leased, lambda rows: LeasedSharedRows(rows, release_lease), nearest=False
         )
-        operations = {kind: OpenOperations(kind, position) for kind, position in _FLUSH_POSITIONS.items()}
+        operations = {
+            kind: OpenOperations(kind) for kind in (LookupBatch, OperationBatch, NonIdempotentBatch)
+        }
         self._operations = operations
         self._writes = OpenWrites()
         self._deletes = OpenRows(DeleteBatch)
-        self._open: tuple[OpenBatch, ...] = (
+        flush_order: tuple[OpenBatch, ...] = (
             self._reads,
             self._hot,
             self._leased,
@@ -218,7 +214,10 @@ class Batcher:
             operations[OperationBatch],
             operations[NonIdempotentBatch],
         )
-        """The open batches in flush order. The first four are read-only."""
+        for position, batch in enumerate(flush_order):
+            batch.position = position
+        self._open: list[OpenBatch] = []
+        """The open batches that have operations, in flush order."""
         self._changed: dict[str, int] = {}
         """For each key that an open batch changes, the flush position of the last such batch."""
         self._value_bytes = 0
@@ -236,22 +235,22 @@ class Batcher:
 
     @property
     def is_empty(self) -> bool:
-        return not (self._single_key or self._multi_key or any(self._open))
+        return not (self._single_key or self._multi_key or self._open)
 
     @property
     def reads(self) -> int:
         """Number of single-key reads that would be sent next."""
         if self._single_key:
             first = self._single_key[0]
-            return len(first.keys) if first.slot == Slot.READS else 0
-        return sum(map(len, self._open[:_READ_KINDS]))
+            return len(first.keys) if first.slot == READS else 0
+        return sum(len(batch) for batch in self._open if batch.position < _READ_KINDS)
 
     def read(self, key: str) -> Future[bytes | None]:
         if key in self._changed:
             self.seal()
         reads = self._reads
         if not reads.keys:
-            reads.deadlines = self._new_deadlines()
+            self._begin(reads)
         future = self._new_future()
         reads.keys.append(key)
         reads.futures.append(future)
@@ -275,7 +274,7 @@ class Batcher:
             if row is not None or len(reads.rows) == MAX_COMBINED:
                 self.seal()
             if not reads.rows:
-                reads.deadlines = self._new_deadlines()
+                self._begin(reads)
             row = reads.rows[key] = []
         future = self._new_future()
         row.append(future)
@@ -294,7 +293,7 @@ class Batcher:
             self.seal()
         writes = self._writes
         if not writes.keys:
-            writes.deadlines = self._new_deadlines()
+            self._begin(writes)
         future = self._new_future()
         writes.keys.append(key)
         writes.values.append(value)
@@ -312,7 +311,7 @@ class Batcher:
             self.seal()
         deletes = self._deletes
         if not deletes.keys:
-            deletes.deadlines = self._new_deadlines()
+            self._begin(deletes)
         future = self._new_future()
         deletes.keys.append(key)
         deletes.futures.append(future)
@@ -329,7 +328,7 @@ class Batcher:
         if self._changed.get(key, 0) > batch.position:
             self.seal()
         if not batch.keys:
-            batch.deadlines = self._new_deadlines()
+            self._begin(batch)
         future = self._new_future()
         batch.keys.append(key)
         batch.operations.append(operation)
@@ -352,17 +351,21 @@ class Batcher:
         """Sets how the futures of later operations are created."""
         self._new_future = new_future
 
-    def _new_deadlines(self) -> Deadlines:
-        """Returns the deadlines for a new batch. Raises Overloaded if too many batches are waiting."""
+    def _begin(self, batch: OpenBatch) -> None:
+        """Opens a batch for its first operation. Raises Overloaded if too many batches are waiting."""
         if len(self._single_key) >= MAX_WAITING:
             raise Overloaded(f"{MAX_WAITING} batches are already waiting for this node", retry_after_ms="100")
-        return self._deadlines()
+        batch.deadlines = self._deadlines()
+        self._open.append(batch)
+        if len(self._open) > 1:
+            self._open.sort(key=lambda each: each.position)
 
     def seal(self, size: int = MAX_COMBINED) -> None:
         """Closes the open batches, in parts of at most `size` rows. Later operations start new ones."""
         for batch in self._open:
-            while batch:
+            while len(batch):
                 self._single_key.append(batch.take(size))
+        self._open = []
         self._changed.clear()
         self._value_bytes = 0
 
@@ -412,9 +415,7 @@ class Batcher:
             return []
         self._multi_key_is_next = True
         batches = [self._single_key.popleft()]
-        kinds = {type(batches[0])}
-        while self._single_key and type(self._single_key[0]) not in kinds:
-            kinds.add(type(self._single_key[0]))
+        while self._single_key and type(self._single_key[0]) not in map(type, batches):
             batches.append(self._single_key.popleft())
         return batches
 
@@ -453,13 +454,16 @@ class Batcher:
         return type(first).joined(reads)
 
     def _seal_reads(self) -> None:
-        for batch in self._open[:_READ_KINDS]:
+        while self._open and self._open[0].position < _READ_KINDS:
+            batch = self._open.pop(0)
             while batch:
                 self._single_key.append(batch.take(MAX_COMBINED))
 
     def _seal_half(self, in_flight: int) -> None:
-        batches = [batch for batch in self._open if batch]
-        waiting = sum(len(batch) for batch in batches)
+        batches = self._open
+        waiting = 0
+        for batch in batches:
+            waiting += len(batch)
         half = max(MIN_BATCH_KEYS, (in_flight + waiting + 1) // 2)
         if len(batches) == 1 and waiting > half and batches[0] in (self._reads, self._leased):
             self._single_key.append(batches[0].take(half))
@@ -475,7 +479,7 @@ class Batcher:
 
     def take_overdue(self, now: float) -> list[Batch]:
         """Removes and returns the batches that have waited so long that another node should be tried."""
-        if any(batch and batch.deadlines[1] <= now for batch in self._open):
+        if any(batch.deadlines[1] <= now for batch in self._open):
             self.seal()
         late = [batch for batch in (*self._single_key, *self._multi_key) if batch.failover_at <= now]
         if late:

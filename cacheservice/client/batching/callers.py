@@ -2,57 +2,69 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from asyncio import Future, InvalidStateError
 from collections.abc import Sequence
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
 from cacheservice.errors import CacheServiceError
 
 
-class ResultReceiver(Protocol):
+class ResultReceiver(ABC):
     """Receives the results of a batch's rows, and passes them to the waiting callers."""
 
+    __slots__ = ()
+
+    @abstractmethod
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
         """Delivers the results of all rows."""
 
+    @abstractmethod
     def failed(self, row: int, key: str, error: CacheServiceError) -> None: ...
 
+    @abstractmethod
     def select(self, rows: Sequence[int]) -> ResultReceiver:
         """Returns the callers that wait for these rows."""
-        ...
 
+    @abstractmethod
     def callers(self, row: int) -> int:
         """Number of callers of single-key operations that wait for the row."""
-        ...
 
+    @abstractmethod
     def awaited(self) -> Sequence[Future[Any]]:
         """Returns the futures that the callers wait for."""
-        ...
 
     @property
+    @abstractmethod
     def is_done(self) -> bool:
         """Whether no caller is waiting any more."""
-        ...
 
     @property
+    @abstractmethod
     def is_multi_key(self) -> bool:
         """Whether the rows belong to multi-key operations, each with one caller that waits for many rows."""
-        ...
 
 
-class SingleKeyCallers:
+def check_rows(results: Sequence[Any], rows: int) -> None:
+    """Raises ValueError unless each row has a result. It costs far less than a strict `zip`."""
+    if len(results) != rows:
+        raise ValueError(f"the node has sent {len(results)} results for {rows} keys")
+
+
+class SingleKeyCallers(ResultReceiver):
     """One future per row, each of a single-key operation. Callers may have cancelled them."""
 
     __slots__ = ("futures",)
 
-    def __init__(self, futures: Sequence[Future[Any]]) -> None:
+    def __init__(self, futures: list[Future[Any]]) -> None:
         self.futures = futures
 
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
         del keys
-        for future, result in zip(self.futures, results, strict=True):
+        check_rows(results, len(self.futures))
+        for row, future in enumerate(self.futures):
             try:  # noqa: SIM105
-                future.set_result(result)
+                future.set_result(results[row])
             except InvalidStateError:
                 pass  # Cancelled futures are too rare to check for first.
 
@@ -73,14 +85,14 @@ class SingleKeyCallers:
 
     @property
     def is_done(self) -> bool:
-        return all(future.done() for future in self.futures)
+        return self.futures[0].done() and all(future.done() for future in self.futures)
 
     @property
     def is_multi_key(self) -> bool:
         return False
 
 
-class SharedRows:
+class SharedRows(ResultReceiver):
     """Several futures per row, of callers that read the same key. Callers may have cancelled them."""
 
     __slots__ = ("rows",)
@@ -112,14 +124,14 @@ class SharedRows:
 
     @property
     def is_done(self) -> bool:
-        return all(future.done() for futures in self.rows for future in futures)
+        return self.rows[0][0].done() and all(future.done() for futures in self.rows for future in futures)
 
     @property
     def is_multi_key(self) -> bool:
         return False
 
 
-class MultiKeyCaller:
+class MultiKeyCaller(ResultReceiver):
     """One caller of a multi-key operation, whose rows may be in several batches.
 
     When all rows are done, its future gets the results by key, without None. If a row has failed, it gets the
@@ -181,7 +193,7 @@ class MultiKeyCaller:
             self.future.set_result(self._results)
 
 
-class JoinedCallers:
+class JoinedCallers(ResultReceiver):
     """The callers of several batches that were joined into one, with the number of rows of each."""
 
     __slots__ = ("_parts",)

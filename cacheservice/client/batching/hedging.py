@@ -70,7 +70,7 @@ class Hedging:
         self._tokens -= 1
 
 
-class Race:
+class Race(ResultReceiver):
     """Callers of rows that were sent to two nodes.
 
     The first result of each row counts, and an error only if both nodes return one.

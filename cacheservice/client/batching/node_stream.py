@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Final
 
 from cacheservice.client.batching.batch import (
+    CHANGES,
+    MULTI_KEY,
+    READS,
     Batch,
     Deadlines,
     HotReadBatch,
@@ -22,7 +25,6 @@ from cacheservice.client.batching.batch import (
     LeasedReadBatch,
     OperationBatch,
     ReadBatch,
-    Slot,
 )
 from cacheservice.client.batching.batcher import MIN_BATCH_KEYS, Batcher
 from cacheservice.client.batching.hedging import Hedging
@@ -30,6 +32,8 @@ from cacheservice.client.batching.reconnect import keep_open
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InternalError, Unavailable
+from cacheservice.futures import MAINTENANCE
+from cacheservice.interruptions import reraise_interruption
 from cacheservice.limits import SLOW_SECONDS
 from cacheservice.otel import TracedFuture
 from cacheservice.rpc.channel import ClientCall
@@ -37,51 +41,58 @@ from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
 
-SINGLE_NODE_WINDOW = 2
+SINGLE_NODE_WINDOW: Final = 2
 """Maximum number of combined batches in flight if there is only one node. More would only be smaller."""
-READ_WINDOW = 3
+READ_WINDOW: Final = 3
 """Maximum number of combined batches of reads in flight if there are several nodes.
 
 The second and third are sent only if they are large enough to be worth a message. A batch of writes or
 deletions may be in flight too: reads need not wait for its replication.
 """
-MULTI_KEY_WINDOW = 4
+MULTI_KEY_WINDOW: Final = 4
 """Maximum number of batches of multi-key operations in flight."""
-HEDGED = (ReadBatch, HotReadBatch)
+HEDGED: Final = (ReadBatch, HotReadBatch)
 """Kinds of batches that may be hedged."""
-MAX_ABANDONED = 1_000
+MAX_ABANDONED: Final = 1_000
 """Maximum number of abandoned batches that are remembered, to release leases that arrive late.
 
 Beyond it, such leases are left to expire.
 """
 
 
-class Dispatcher(Protocol):
+class Dispatcher(ABC):
     """The callbacks through which a NodeStream reports responses and failures to its Router."""
 
+    @abstractmethod
     def deadlines(self) -> Deadlines:
         """Returns the deadlines for an operation that is requested now."""
-        ...
 
+    @abstractmethod
     def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
         """Returns the rows of a batch that may be sent now, if any; drops, fails or postpones the others."""
 
+    @abstractmethod
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
 
+    @abstractmethod
     def fail_over(
         self, stream: NodeStream, batch: Batch, error: CacheServiceError, *, maybe_executed: bool = False
     ) -> None:
         """Retries the batch on other nodes. `maybe_executed` is whether this node may have executed it."""
 
+    @abstractmethod
     def opened(self, stream: NodeStream) -> None:
         """Called when the stream has a new connection."""
 
+    @abstractmethod
     def probe_connections(self, stream: NodeStream) -> None:
         """Called when a batch has timed out, to check whether the connections are alive."""
 
+    @abstractmethod
     def hedge(self, stream: NodeStream, batch: Batch) -> None:
         """Sends a batch of reads to a second node too, because the first one is unusually slow."""
 
+    @abstractmethod
     def release_lease(self, key: str, token: bytes) -> None:
         """Releases a lease that no caller in this process needs any more."""
 
@@ -118,7 +129,8 @@ class NodeStream:
         self._in_flight: dict[int, Batch] = {}
         self._abandoned: dict[int, LeasedReadBatch] = {}
         """Timed-out leased reads, by batch id. Leases in their late responses are released."""
-        self._busy: Counter[Slot] = Counter()
+        self._busy = [0, 0, 0]
+        """Number of batches in flight, by `Batch.slot`."""
         self._keys = {False: 0, True: 0}
         self._last_id = 0
         self._has_received = False
@@ -127,6 +139,8 @@ class NodeStream:
         """Whether a combined batch got its response since the last message; its callers may soon ask
         again.
         """
+        self._has_one_caller = False
+        """Whether the last response was for a single caller, while nothing else was queued or in flight."""
         self._call: ClientCall | None = None
         self._dictionaries = ReceivedDictionaries()
         self._is_ending = False
@@ -136,7 +150,7 @@ class NodeStream:
         self._waker: asyncio.Future[None] | None = None
         """Resolved to cut the reconnect backoff short."""
         self._close_reason = "the client was closed"
-        self._task = asyncio.create_task(keep_open(self, stubs))
+        self._task = asyncio.create_task(keep_open(self, stubs), name=MAINTENANCE)
         # Not in the task itself, because a task that is cancelled before its first step never runs.
         self._task.add_done_callback(self._closed)
 
@@ -188,10 +202,14 @@ class NodeStream:
         batches = (batch for batch in self._in_flight.values() if not batch.is_multi_key)
         return self._pending.pending_write_keys().union(*(batch.changed for batch in batches))
 
+    def writes_in_flight(self) -> list[Batch]:
+        return [batch for batch in self._in_flight.values() if batch.changed]
+
     def cancelled_write_keys(self) -> list[str]:
         """Returns the keys of the writes in flight whose callers have been cancelled."""
-        batches = self._in_flight.values()
-        return [batch.keys[row] for batch in batches if batch.changed for row in batch.cancelled_rows()]
+        if not self._in_flight:
+            return []
+        return [batch.keys[row] for batch in self.writes_in_flight() for row in batch.cancelled_rows()]
 
     def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> asyncio.Future[Any]:
         future = self._pending.write(key, value, ttl_ms, stale_ms)
@@ -265,7 +283,7 @@ class NodeStream:
         return self._task
 
     def opened(self, call: ClientCall) -> None:
-        self._busy.clear()
+        self._busy = [0, 0, 0]
         self._is_ending = False
         self._call = call
         self.is_usable, self.is_avoided = True, False
@@ -309,16 +327,17 @@ class NodeStream:
         """
         self.is_usable = self.is_avoided = False
         sent, waiting = list(self._in_flight.values()), self._pending.take_all()
-        self._in_flight.clear()
         self._abandoned.clear()
         self._keys = {False: 0, True: 0}
         for batch in sent:
             self._dispatcher.fail_over(self, batch, error, maybe_executed=maybe_executed)
+        self._in_flight.clear()  # Only now: after an interruption, each write must be on record somewhere.
         for batch in waiting:
             self._dispatcher.fail_over(self, batch, error)
 
     def _closed(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
+            reraise_interruption(task.exception())
             _log.error(
                 "bug in the client; %s will not be used again", self.address, exc_info=task.exception()
             )
@@ -341,6 +360,9 @@ class NodeStream:
         self._may_send = False
         if self._waker is not None and not self._waker.done():
             self._waker.set_result(None)
+        elif self._has_one_caller:
+            self._has_one_caller = False
+            self._loop.call_soon(self._send)
         elif self._call is not None:
             self._loop.call_soon(self._loop.call_soon, self._send)
 
@@ -361,10 +383,10 @@ class NodeStream:
             busy = self._busy
             batches = self._pending.take(
                 self._has_room,
-                busy[Slot.MULTI_KEY] < MULTI_KEY_WINDOW,
+                busy[MULTI_KEY] < MULTI_KEY_WINDOW,
                 self._keys[False],
                 self._keys[True],
-                has_writes_in_flight=busy[Slot.CHANGES] > 0,
+                has_writes_in_flight=busy[CHANGES] > 0,
                 has_backlog=self._has_backlog,
             )
             if not batches:
@@ -377,11 +399,14 @@ class NodeStream:
             ]
             if wanted:
                 call.stream.send(self._request(wanted, call).SerializeToString())
-            if self._pending.is_single_node:
+            if len(self._in_flight) == 1 and self._pending.is_empty:
+                self._may_send = True
+            elif self._pending.is_single_node:
                 self._loop.call_soon(self._send)
             else:
                 self.wake()
-        except Exception:
+        except Exception as error:
+            reraise_interruption(error)
             _log.exception("bug in the client; reopening the stream to %s", self.address)
             call.cancel()
 
@@ -390,16 +415,15 @@ class NodeStream:
         """Whether the in-flight limits allow another batch of single-key operations."""
         busy = self._busy
         if self._pending.is_single_node:
-            return busy[Slot.READS] + busy[Slot.CHANGES] < SINGLE_NODE_WINDOW
-        reads = busy[Slot.READS]
+            return busy[READS] + busy[CHANGES] < SINGLE_NODE_WINDOW
+        reads = busy[READS]
         return not reads or (reads < READ_WINDOW and self._pending.reads >= MIN_BATCH_KEYS)
 
     @property
     def _has_backlog(self) -> bool:
         """Whether multi-key reads are queued at the node, and no multi-key writes that wait for replicas."""
-        batches = self._in_flight.values()
-        return self._busy[Slot.MULTI_KEY] > 1 and not any(
-            batch.is_multi_key and batch.changed for batch in batches
+        return self._busy[MULTI_KEY] > 1 and not any(
+            batch.is_multi_key and batch.changed for batch in self._in_flight.values()
         )
 
     def _request(self, batches: list[Batch], call: ClientCall) -> pb.ExchangeRequest:
@@ -413,7 +437,7 @@ class NodeStream:
             self._keys[batch.is_multi_key] += len(batch.keys)
         first = self._last_id - len(batches) + 1
         for number, batch in enumerate(batches):
-            left_ms = max(1, round((batch.failover_at - batch.sent_at) * 1_000))
+            left_ms = max(1, int((batch.failover_at - batch.sent_at) * 1_000 + 0.5))
             if self._hedging and type(batch) in HEDGED and not batch.tried:
                 delay = self._hedging[batch.is_multi_key].delay()
                 self._loop.call_later(delay, self._hedge, first + number)
@@ -427,31 +451,33 @@ class NodeStream:
 
     def receive(self, message: bytes) -> None:
         response = pb.ExchangeResponse.FromString(message)
+        batch_id: int = response.batch_id
         self.is_usable, self._has_received = not self.is_avoided, True
         if self._call is not None:
             self._call.clock.observe(response.clock_ms)
-        if response.batch_id in self._in_flight:
-            columns = response.get
-            if columns.compressed:
+        if batch_id in self._in_flight:
+            is_read = isinstance(self._in_flight[batch_id], ReadBatch)
+            if is_read and response.get.compressed:
                 # If this fails, the connection ends, and the batch fails over with all others.
-                self._dictionaries.decompress(columns)
-            batch = self._forget(response.batch_id)
+                self._dictionaries.decompress(response.get)
+            batch = self._forget(batch_id)
             self._has_just_received |= not batch.is_multi_key
             if self._hedging and type(batch) in HEDGED:
                 self._hedging[batch.is_multi_key].record(self.address, self._loop.time() - batch.sent_at)
-            if batch.is_multi_key and columns.values:
-                self._pending.record_value_size(len(columns.values[0]))
+            if is_read and batch.is_multi_key and (values := response.get.values):
+                self._pending.record_value_size(len(values[0]))
             try:
                 self._dispatcher.on_response(self, batch, response)
             except Exception:
                 batch.fail(InternalError("internal error in the client; its log has the details"))
                 raise
-        elif (late := self._abandoned.pop(response.batch_id, None)) is not None:
+            self._has_one_caller = self.is_idle and len(batch.receiver.awaited()) == 1
+        elif (late := self._abandoned.pop(batch_id, None)) is not None:
             for lease in response.get.leases:
                 self._dispatcher.release_lease(late.keys[lease.index], lease.token)
         elif response.HasField("dictionary"):
             self._dictionaries.add(response.dictionary)
-        if self._may_send:
+        if self._may_send and not self._has_one_caller:
             self.wake()
 
     def _forget(self, batch_id: int) -> Batch:

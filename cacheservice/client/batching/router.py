@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from cacheservice.client.batching.abandoned import AbandonedCall, AbandonedWrites
 from cacheservice.client.batching.batch import (
+    NONE_TRIED,
     Batch,
     Deadlines,
     DeleteBatch,
@@ -25,7 +26,7 @@ from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCaller
 from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.lease_waits import await_leased_read, await_leased_reads
-from cacheservice.client.batching.node_stream import NodeStream
+from cacheservice.client.batching.node_stream import Dispatcher, NodeStream
 from cacheservice.client.cluster.nodes import CUT_OFF, MAX_REFUSALS, PENALTY_SECONDS, Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
@@ -46,9 +47,11 @@ MIN_PROBE_SECONDS = 0.5
 """Minimum timeout of the ping that checks a connection after a batch has timed out."""
 CHECK_SECONDS = 0.05
 """Interval at which batches are checked for having waited too long."""
+_CLOCK_SECONDS = 0.002
+"""Time within which a reading of a node's clock takes effect."""
 
 
-class Router:
+class Router(Dispatcher):
     """Keeps a stream to each node, and fails batches over to the next node until their deadline.
 
     It is bound to the event loop in which it is created. `nearest` is whether replicas may serve single-key
@@ -67,7 +70,7 @@ class Router:
         nearest: bool = False,
         hedging: Mapping[bool, Hedging],
     ) -> None:
-        self.release_lease = release_lease
+        self._release_lease = release_lease
         self._loop = asyncio.get_running_loop()
         self._hedging = hedging
         self._leased = leased
@@ -91,6 +94,9 @@ class Router:
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
         self.abandoned = AbandonedWrites(self._send_revocation)
+        self._last_non_idempotent: Batch | None = None
+        self._inherited: Batch | None = None
+        """The previous router's `_last_non_idempotent`."""
         self._checking: asyncio.TimerHandle | None = None
         self._skipped_check = False
         self._is_closed = False
@@ -102,6 +108,9 @@ class Router:
         self.is_traced = True
         for stream in list(self._streams.values()):
             stream.trace()
+
+    def release_lease(self, key: str, token: bytes) -> None:
+        self._release_lease(key, token)
 
     def stream(self, key: str) -> NodeStream:
         """Returns the stream of the preferred node for the key: its primary, if that is usable."""
@@ -226,7 +235,7 @@ class Router:
         return rows
 
     def deadlines(self) -> Deadlines:
-        return self._deadlines(self._loop.time() + self._timeout, frozenset())
+        return self._deadlines(self._loop.time() + self._timeout, NONE_TRIED)
 
     def place(self, placement: Placement) -> None:
         """Routes later operations by a new ring and its members' addresses."""
@@ -274,6 +283,8 @@ class Router:
         if batch.is_in_doubt and not deduplicates:
             batch.fail(Unavailable("the next node is too old to recognize a retry"))
             return None
+        if not batch.idempotent:
+            self._last_non_idempotent = batch
         dropped = set(batch.cancelled_rows())
         blocked: set[str] = set()
         if not batch.request_id:  # A retry has waited before its first attempt.
@@ -310,14 +321,47 @@ class Router:
 
     def abandon(self, key: str, request_id: int, expires_at: float) -> None:
         """Records a unary write that may be executed until `expires_at`, although its caller has given up."""
-        if not self._is_closed:
-            self.abandoned.add(key, request_id, expires_at)
+        self.abandoned.add(key, request_id, expires_at)
+        if not (self._is_closed or self._loop.is_closed()):
             self._schedule_check()
 
     def abandon_call(self, call: AbandonedCall) -> None:
         """Records an invalidation or a message that later writes or messages must wait for."""
         self.abandoned.calls.append(call)
         self._schedule_check()
+
+    def abandon_all(self) -> None:
+        """Records the writes in flight for `take_over`, because the event loop is about to be discarded."""
+        for stream in (*self._streams.values(), *self._leaving):
+            for batch in stream.writes_in_flight():
+                if batch.is_deduplicated:
+                    self.abandoned.add_batch(batch)
+
+    def take_over(self, previous: Router) -> None:
+        """Orders later writes after the abandoned ones of a closed router, whose loop had the same clock."""
+        self.abandoned.take_over(previous.abandoned)
+        self.abandoned.expire(self._loop.time())
+        self._inherited = previous._last_non_idempotent
+
+    def retry_last(self, operation: pb.KeyOperation, since: float) -> asyncio.Future[Any] | None:
+        """Asks for the result of the previous router's last non-idempotent write, with its request id.
+
+        Returns None unless that write is `operation`, and was first sent no earlier than `since`.
+        """
+        sent = self._inherited
+        if (
+            not isinstance(sent, OperationBatch)
+            or sent.first_sent_at < since
+            or operation not in sent.operations
+        ):
+            return None
+        self._inherited = None
+        future = self._new_future()
+        batch = sent.select([sent.operations.index(operation)])
+        batch.receiver, batch.maybe_executed = SingleKeyCallers([future]), True
+        batch.deadline, batch.failover_at = self.deadlines()
+        self.stream(batch.keys[0]).add(batch)
+        return future
 
     def _send_revocation(self, key: str, operation: pb.KeyOperation) -> asyncio.Future[Any]:
         future = self._new_future()
@@ -352,15 +396,17 @@ class Router:
                 # The estimate of the node's clock may have been too low. This response has corrected it.
                 batch.error = error
                 self._postponed.append(batch)
+                self._loop.call_later(_CLOCK_SECONDS, self._route_postponed)
             elif batch.is_retried_after(error):
                 self.fail_over(stream, batch, error)
             else:
                 batch.fail(error)
             return
-        if response.get.hot_ms and placement is not None:
-            self._record_hot_keys(batch, response)
-        if response.get.leases and response.errors:
-            self._release_failed_leases(batch, response)
+        if isinstance(batch, ReadBatch):
+            if response.get.hot_ms and placement is not None:
+                self._record_hot_keys(batch, response)
+            if isinstance(batch, LeasedReadBatch) and response.errors:
+                self._release_failed_leases(batch, response)
         fail_over_rows, retry_rows = batch.settle(response)
         if fail_over_rows and batch.error is not None:
             self.fail_over(stream, batch.select(fail_over_rows), batch.error)

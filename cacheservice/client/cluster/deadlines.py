@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from cachetools import TTLCache
@@ -63,4 +63,9 @@ class DeadlineChannel(Channel):
         step = 16 if left > 0.2 else 1
         clocks = [(name, self._clocks.get(name)) for name in self._clocks]
         times = [f"{name}={clock.deadline_ms(deadline) // step * step}" for name, clock in clocks if clock]
-        return encode_headers([(DEADLINE_HEADER, ",".join(times) or "unknown")])
+        return _encoded_header(",".join(times) or "unknown")
+
+
+@lru_cache(maxsize=16)
+def _encoded_header(value: str) -> bytes:
+    return encode_headers([(DEADLINE_HEADER, value)])

@@ -9,6 +9,7 @@ from cacheservice.compressed import (
     dictionary_number,
     has_zstandard,
 )
+from cacheservice.interruptions import reraise_interruption
 from cacheservice.limits import MAX_BATCH
 from cacheservice.rpc.channel import encode_headers
 from cacheservice.v1 import cache_pb2 as pb
@@ -34,6 +35,7 @@ class ReceivedDictionaries:
         try:
             self._decompressors[dictionary.number] = Decompressor(_checked_data(dictionary))
         except Exception as error:
+            reraise_interruption(error)
             raise ConnectionError(f"the node has sent an unusable dictionary: {error!r}") from error
 
     def decompress(self, columns: pb.GetResultColumns) -> None:
@@ -41,6 +43,7 @@ class ReceivedDictionaries:
         try:
             self._decompress(columns)
         except Exception as error:
+            reraise_interruption(error)
             raise ConnectionError(
                 f"the node has sent values that cannot be decompressed: {error!r}"
             ) from error

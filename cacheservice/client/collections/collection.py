@@ -24,6 +24,7 @@ from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.values import Values
 from cacheservice.errors import InvalidArgument, UndecodableValue, Unimplemented, format_key
+from cacheservice.interruptions import reraise_interruption
 from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
@@ -44,13 +45,21 @@ class Pop:
     """A pop of a list, which can be undone until its elements have reached the caller."""
 
     request: pb.ListPopRequest
-    response: asyncio.Task[Any] | None = None
+    response: asyncio.Future[Any] | None = None
     """The pending response to the pop; None until the request is sent."""
     sequence: int = 0
     """Position among the pops that the client has sent."""
-    is_undone: bool = False
+    sent_at: float = 0.0
+    """The event loop's time at which the pop was begun."""
     excluded: frozenset[int] = frozenset()
     """Positions of the elements that are not pushed back if the pop is undone."""
+
+    def was_cut_off(self, loop: asyncio.AbstractEventLoop) -> bool:
+        """Whether the pop was begun in an earlier loop than this one, which ended before the response."""
+        response = self.response
+        if response is None or response.get_loop() is loop:
+            return False
+        return not response.done() or response.cancelled() or response.exception() is not None
 
 
 class CollectionCalls(Protocol[Value]):
@@ -143,6 +152,7 @@ class Members(Generic[Member]):
         try:
             return list(map(kind, texts))
         except Exception as error:
+            reraise_interruption(error)
             # The error names the invalid member.
             wrong = f"a member of {format_key(self._key)} is not {kind.__name__}: {error}"
             raise UndecodableValue(wrong, key=self._key) from error

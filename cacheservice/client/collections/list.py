@@ -21,7 +21,6 @@ from cacheservice.client.collections.collection import (
     checked_count,
     state_of,
 )
-from cacheservice.client.loading.load import consume_exception
 from cacheservice.client.values.arguments import check_iterable, checked_int32, checked_uint32
 from cacheservice.client.values.codecs import Value
 from cacheservice.errors import CacheServiceError, OutcomeUnknown, UndecodableValue, format_key
@@ -163,31 +162,28 @@ _log = logging.getLogger(__name__)
 
 
 class Pops:
-    """Sends the list pops of one client, and pushes elements back if they do not reach their caller."""
+    """Tracks the list pops of one client, and pushes elements back if they do not reach their caller."""
 
     def __init__(self, write: Callable[[Any], Coroutine[Any, Any, Any]]) -> None:
         """`write` sends a request of CollectionService and returns the response."""
         self._write = write
         self.undoing: dict[str, asyncio.Task[None]] = {}
         """By key, the last push-back in flight. It ends after all earlier ones of the key."""
-        self._undone: dict[str, list[tuple[Pop, asyncio.Task[Any]]]] = {}
+        self._undone: dict[str, list[tuple[Pop, asyncio.Future[Any]]]] = {}
         """By key, the pops that await their push-back, with their requests in flight."""
         self._sent = 0
 
-    async def run(self, pop: Pop) -> Any:
-        """Sends the pop and returns the response. The request survives cancellation, so that `undo` works."""
-        if pop.is_undone:
-            return None  # Its thread was interrupted before the request could be sent.
+    def track(self, pop: Pop, response: asyncio.Future[Any]) -> asyncio.Future[None]:
+        """Returns a future that ends with `response`. Cancelling it spares the pop, so that `undo` works."""
+        loop = response.get_loop()
         self._sent += 1
-        pop.sequence = self._sent
-        pop.response = asyncio.create_task(self._write(pop.request))
-        pop.response.add_done_callback(consume_exception)
-        await asyncio.wait([pop.response])
-        return pop.response.result()
+        pop.sequence, pop.sent_at, pop.response = self._sent, loop.time(), response
+        ended = loop.create_future()
+        response.add_done_callback(lambda _: None if ended.done() else ended.set_result(None))
+        return ended
 
     def undo(self, pop: Pop) -> None:
         """Pushes the pop's elements back onto their list, in the background."""
-        pop.is_undone = True
         if pop.response is None:
             return
         key = pop.request.key
@@ -215,7 +211,7 @@ class Pops:
         for pop, popping in sorted(self._undone.pop(key, ()), key=lambda each: -each[0].sequence):
             await self._push_back(key, pop, popping)
 
-    async def _push_back(self, key: str, pop: Pop, popping: asyncio.Task[Any]) -> None:
+    async def _push_back(self, key: str, pop: Pop, popping: asyncio.Future[Any]) -> None:
         try:
             if not popping.cancelled() and (push := _reversal(pop, popping.result())).elements:
                 await self._write(push)

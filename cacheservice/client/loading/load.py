@@ -43,6 +43,9 @@ class LoadResult(NamedTuple):
 
 OnLost = Callable[[str, bytes, "asyncio.Future[LoadResult]"], None]
 
+LOAD_OWNER: ContextVar[object] = ContextVar("cacheservice_load_owner", default=None)
+"""Identifies the blocking call that the loads begun in this context belong to."""
+
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class Load:
@@ -61,6 +64,7 @@ class Load:
     lost: OnLost
     """Called, in any thread, if this object is garbage collected before the load ended."""
     lease_seconds: float = 0
+    owner: object = field(default_factory=LOAD_OWNER.get)
     began: float = field(default_factory=time.perf_counter)
     renewed: float = field(default_factory=time.monotonic)
     awaits: list[str] = field(default_factory=list)
@@ -96,7 +100,7 @@ class Acquired:
     failed: list[LoadFailed] = field(default_factory=list)
 
 
-_enclosing: ContextVar[tuple[ref[Load], ...]] = ContextVar("cacheservice_loads_around", default=())
+ENCLOSING: ContextVar[tuple[ref[Load], ...]] = ContextVar("cacheservice_loads_around", default=())
 
 
 def raisable(error: BaseException) -> BaseException:
@@ -114,16 +118,16 @@ def raisable(error: BaseException) -> BaseException:
 @contextmanager
 def running_loads(loads: Iterable[Load]) -> Iterator[None]:
     """Marks the loads as the ones whose loader runs in this context."""
-    before = _enclosing.set((*_enclosing.get(), *map(ref, loads)))
+    before = ENCLOSING.set((*ENCLOSING.get(), *map(ref, loads)))
     try:
         yield
     finally:
-        _enclosing.reset(before)
+        ENCLOSING.reset(before)
 
 
 def enclosing_loads() -> list[Load]:
     """Returns the loads, of any client, whose loaders this code runs in."""
-    return [load for reference in _enclosing.get() if (load := reference()) is not None]
+    return [load for reference in ENCLOSING.get() if (load := reference()) is not None]
 
 
 def retry_delay(found: LeasedRead) -> float:

@@ -22,6 +22,7 @@ from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.leases import LeaseKeeper, describe_error
 from cacheservice.client.loading.load import (
+    ENCLOSING,
     Acquired,
     CachingOptions,
     Load,
@@ -111,7 +112,9 @@ class SingleFlight:
         reads = await self.try_read(self._backend.read_many, keys, keys)
         if reads is None:
             return self._count(self._without_cache(keys))
-        pauses = {key: pause for key, found in reads.items() if (pause := retry_delay(found))}
+        pauses = {
+            key: pause for key, found in reads.items() if found.failure and (pause := retry_delay(found))
+        }
         if pauses:
             await asyncio.sleep(max(pauses.values()))
             again = await self.try_read(self._backend.read_many, list(pauses), pauses)
@@ -127,7 +130,7 @@ class SingleFlight:
     async def acquire_one(self, key: str) -> LeasedRead | Acquired:
         """Reads one key with a lease. Returns the plain LeasedRead if nothing has to be loaded or awaited."""
         found: LeasedRead | None = await self.try_read(self._backend.read, key, (key,))
-        if found is not None and (pause := retry_delay(found)):
+        if found is not None and not found.is_servable and (pause := retry_delay(found)):
             await asyncio.sleep(pause)
             found = await self.try_read(self._backend.read, key, (key,))
         if found is None:
@@ -160,7 +163,7 @@ class SingleFlight:
         Returns None if the cache is unreachable. Raises RecursiveLoad if called from the loader of one of
         `keys`.
         """
-        if enclosing := self._enclosing():
+        if ENCLOSING.get() and (enclosing := self._enclosing()):
             _raise_recursive({load.key for load in enclosing}.intersection(keys))
         if not self._circuit.may_call():
             return None
@@ -358,13 +361,12 @@ class SingleFlight:
             # Loads in threads continue, and must not keep the client's connections alive.
             load.lost = _forget
 
-    def take_over(self, loads: Iterable[Load], loop: asyncio.AbstractEventLoop) -> None:
-        """Continues the loads of a closed client in this one, which runs on `loop`."""
-        for load in loads:
-            load.done, load.lost = loop.create_future(), self._lost
+    def take_over(self, previous: SingleFlight) -> None:
+        """Continues the loads that threads have begun with a client that is now closed."""
+        for load in list(previous.in_flight.values()):
+            load.done, load.lost = asyncio.get_running_loop().create_future(), self._lost
             self.in_flight[load.key] = load
-        if self.in_flight:
-            loop.call_soon_threadsafe(self._start_renewing)
+            self._start_renewing()
 
     def _begin(self, key: str, found: LeasedRead | None = None) -> Load:
         """Registers a load of the key in this process, under the lease in `found` if there is one."""
@@ -381,6 +383,9 @@ class SingleFlight:
     def _end(self, load: Load) -> None:
         if self.in_flight.get(load.key) is load:
             del self.in_flight[load.key]
+        if self._renewing is not None and not self.in_flight:
+            self._renewing.cancel()
+            self._renewing = None
 
     def _lost(self, key: str, token: bytes, done: asyncio.Future[LoadResult]) -> None:
         def abort() -> None:

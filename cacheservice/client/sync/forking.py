@@ -35,14 +35,8 @@ def opened(connected: Connected) -> None:
     _connected.add(connected)
 
 
-def close(connected: Connected) -> None:
-    """Closes a client's connections, so that a fork need not. The caller must hold `gate`."""
-    _connected.discard(connected)
-    connected.stop()
-
-
 def forget(connected: Connected) -> None:
-    """Unregisters an object that has stopped by itself. The caller need not hold the gate."""
+    """Unregisters a client that has stopped. The caller need not hold the gate."""
     _connected.discard(connected)
 
 
@@ -53,6 +47,13 @@ def refuse_if_finalizing() -> None:
             "Python is shutting down and has ended the threads of the SyncClient:"
             " make this call before the program ends, not in `__del__`"
         )
+
+
+def refuse_eventlet() -> None:
+    """Raises RuntimeError if eventlet has replaced threads. It also removes poll(2)."""
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is not None and patcher.is_monkey_patched("thread"):
+        raise RuntimeError("a SyncClient cannot work after eventlet's monkey_patch(): use threads or gevent")
 
 
 def warn_if_uwsgi_will_fork() -> None:
@@ -73,8 +74,8 @@ def warn_if_uwsgi_will_fork() -> None:
 
 def _close_all() -> None:
     """Closes the connections of all blocking clients in this process."""
-    while _connected:
-        _connected.pop().stop()
+    for connected in list(_connected):
+        connected.stop()
 
 
 def _before_fork() -> None:
@@ -90,6 +91,7 @@ def _after_fork_in_child() -> None:
     """Replaces the lock, whose holder may not exist in the child process."""
     global gate
     gate = threading.RLock()
+    _close_all()  # A signal handler that forks amid a call could not close that client.
 
 
 def _at_exit() -> None:

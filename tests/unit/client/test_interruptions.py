@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -10,7 +11,6 @@ from typing import Any
 import pytest
 
 from cacheservice import Client, SyncClient, TopicMessage
-from cacheservice.client.sync.background import ThreadCall
 from cacheservice.errors import DeadlineExceeded, InvalidArgument
 from tests.unit.client.conftest import Connect
 
@@ -20,18 +20,27 @@ class Alarm(BaseException):
 
 
 @contextmanager
-def interrupted(*, after_the_answer: bool) -> Iterator[None]:
+def interrupted(cache: SyncClient, *, after_the_answer: bool) -> Iterator[None]:
     """Interrupts the next wait of a SyncClient."""
-    wait = ThreadCall.result
+    run, session, thread = SyncClient._run, cache._driver.session, threading.get_ident()
+    assert session is not None
+    poll = session.reactor.poll
 
-    def result(call: ThreadCall[Any]) -> None:
+    def run_and_raise(*arguments: Any, **options: Any) -> None:
+        run(*arguments, **options)
         patch.undo()
-        if after_the_answer:
-            wait(call)
         raise Alarm
 
+    def raise_in_poll(milliseconds: float) -> Any:
+        if milliseconds and threading.get_ident() == thread:
+            patch.undo()
+            raise Alarm
+        return poll(milliseconds)
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ThreadCall, "result", result)
+        patch.setattr(SyncClient, "_run", run_and_raise)
+        if not after_the_answer:
+            patch.setattr(session.reactor, "poll", raise_in_poll)
         with pytest.raises(Alarm):
             yield
 
@@ -74,7 +83,7 @@ async def test_an_interrupted_thread_loses_nothing(address: str, after_the_answe
         with SyncClient(address, timeout=20) as cache, cache.subscribe("news", timeout=20) as messages:
             jobs = cache.list("jobs")
             jobs.push(b"1", b"2")
-            with interrupted(after_the_answer=after_the_answer):
+            with interrupted(cache, after_the_answer=after_the_answer):
                 jobs.pop()
             assert jobs.pop(5).elements == [b"2", b"1"]
 
@@ -82,7 +91,7 @@ async def test_an_interrupted_thread_loses_nothing(address: str, after_the_answe
                 messages.receive(0)
             if after_the_answer:
                 cache.publish("news", b"1")
-            with interrupted(after_the_answer=after_the_answer):
+            with interrupted(cache, after_the_answer=after_the_answer):
                 next(messages)
             if not after_the_answer:
                 cache.publish("news", b"1")
