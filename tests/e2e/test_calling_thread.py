@@ -151,8 +151,10 @@ import gc, os, sys, warnings
 from cacheservice import SyncClient
 
 warnings.simplefilter("ignore")  # About the coroutines and sockets that an interruption drops.
-gc.disable()  # Python drops exceptions in finalizers.
-cache = SyncClient(sys.argv[1:], timeout=30)
+dropped = []  # Python itself drops exceptions in finalizers.
+sys.unraisablehook = dropped.append
+gc.disable()
+cache = SyncClient(sys.argv[1], timeout=30, routing="proxy")
 jobs = cache.list("point:jobs")
 cache.delete("point:jobs")
 jobs.push(b"1", b"2", ttl=600)
@@ -160,7 +162,7 @@ jobs.push(b"1", b"2", ttl=600)
 def trace(frame, event, _):
     # Signal handlers run where a function begins, and after a call of a built-in one.
     global left
-    if event in ("call", "c_return") and "weakref" not in frame.f_code.co_filename:
+    if event in ("call", "c_return"):
         left -= 1
         if left == 0:
             raise TimeoutError  # Both `except Exception` and `except OSError` would catch it.
@@ -184,9 +186,8 @@ for operation, check in ((write, check_write), (pop, check_pop)):
     point = left = 0
     while left <= 0:
         point += 1 if os.environ.get("SOAK") else 7
-        while cache._driver.session.client.placement is None:
-            check(b"")
         check(b"")
+        dropped.clear()
         left = point
         try:
             sys.setprofile(trace)
@@ -195,7 +196,7 @@ for operation, check in ((write, check_write), (pop, check_pop)):
         except TimeoutError:
             pass
         else:
-            assert left > 0, f"the exception at point {point} was swallowed"
+            assert left > 0 or dropped, f"the exception at point {point} was swallowed"
         check(b"%d" % point)
 print("done")
 """

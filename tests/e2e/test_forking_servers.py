@@ -35,8 +35,10 @@ assert threading.active_count() == 1
 assert sys.platform != "linux" or len(os.listdir("/proc/self/task")) == 1
 
 django.set("threads", 1)
-region.get_or_create("threads", lambda: 1)
 assert threading.active_count() == 1
+region.get_or_create("threads", lambda: 1)
+for thread in threading.enumerate()[1:]:
+    thread.join()  # The one for the lease ends with its load.
 cache.get_or_load("threads:a", lambda _: b"v", ttl=60)
 with cache.write_behind(lambda _: None, ttl=60) as behind:
     behind.set("threads:b", b"v")

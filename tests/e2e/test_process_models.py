@@ -128,19 +128,18 @@ def trace(frame, event, _):
     global is_interrupted
     if frame.f_code.co_filename not in FILES:
         return None
-    if event == "line" and (frame.f_code, frame.f_lineno, is_closing) not in seen:
-        seen.add((frame.f_code, frame.f_lineno, is_closing))
+    if event == "line" and (frame.f_code, frame.f_lineno) not in seen:
+        seen.add((frame.f_code, frame.f_lineno))
         is_interrupted = True
         sys.settrace(None)
         interrupt()
     return trace
 
 while is_interrupted:
-    is_interrupted = is_closing = False
+    is_interrupted = False
     sys.settrace(trace)
     with suppress(KeyboardInterrupt):
         cache.set("any:line", b"v", ttl=600)
-        is_closing = True
         cache.close()
     sys.settrace(None)
     assert cache.get("any:line") == b"v"

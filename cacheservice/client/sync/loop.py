@@ -35,6 +35,7 @@ class CallerLoop(asyncio.SelectorEventLoop):
     _scheduled: list[asyncio.TimerHandle]
     _transports: Mapping[int, Any]
     _run_once: Any
+    _csock: socket.socket | None
 
     def __init__(self) -> None:
         self.reactor = reactor = Reactor(self)
@@ -74,6 +75,13 @@ class CallerLoop(asyncio.SelectorEventLoop):
         if not self._is_discarded:
             reraise_interruption(context.get("exception"))
             super().call_exception_handler(context)
+
+    def _write_to_self(self) -> None:
+        try:
+            if (waker := self._csock) is not None:
+                waker.send(b"\0")
+        except OSError as error:  # The socket is full or closed.
+            reraise_interruption(error)
 
     def _make_socket_transport(self, *args: Any, **options: Any) -> Any:
         transport = super()._make_socket_transport(*args, **options)  # type: ignore[misc]

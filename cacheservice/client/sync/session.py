@@ -253,7 +253,11 @@ class Session:
         self._background = thread, role
         try:
             thread.start()
-        except RuntimeError:
+        except BaseException as error:
+            self._background = None
+            if not isinstance(error, RuntimeError):
+                raise
+            reraise_interruption(error.__context__)  # `start` can stumble over its own lock after one.
             if threading.main_thread().is_alive():
                 raise  # Otherwise Python is exiting, and `atexit` is about to stop the session.
 

@@ -28,6 +28,7 @@ class ScriptedNode(CacheServiceServicer):
 
     def __init__(self, script: Script) -> None:
         self.script = script
+        self.headers: tuple[tuple[str, str], ...] = ()
         self.requests: list[pb.ExchangeRequest] = []
         self.released: list[tuple[str, bytes]] = []
         self.may_answer = asyncio.Event()
@@ -36,7 +37,7 @@ class ScriptedNode(CacheServiceServicer):
         """That are open."""
 
     async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
-        await context.send_initial_metadata(())
+        await context.send_initial_metadata(self.headers)
         self.streams += 1
         try:
             async for request in requests:
