@@ -1234,7 +1234,7 @@ class Client(Generic[Value]):
         """Binds the client to the running event loop, and returns its ReadThrough for plain values."""
         if (loop := asyncio.get_running_loop()) is not self._loop:
             self._bind_loop(loop)
-        return self.read_through
+        return self._read_through.with_values(self._values)
 
     def _bind_loop(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Binds the client to the running event loop. Returns whether it was bound to another one before.

@@ -102,10 +102,11 @@ class SharedRows(ResultReceiver):
 
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
         del keys
-        for futures, result in zip(self.rows, results, strict=True):
+        check_rows(results, len(self.rows))
+        for row, futures in enumerate(self.rows):
             for future in futures:
                 if not future.done():
-                    future.set_result(result)
+                    future.set_result(results[row])
 
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:
         del key

@@ -456,15 +456,16 @@ class NodeStream:
         if self._call is not None:
             self._call.clock.observe(response.clock_ms)
         if batch_id in self._in_flight:
-            is_read = isinstance(self._in_flight[batch_id], ReadBatch)
-            if is_read and response.get.compressed:
+            # While this reference exists, protobuf need not wrap the field again for each access.
+            columns: Any = response.get if isinstance(self._in_flight[batch_id], ReadBatch) else None
+            if columns is not None and columns.compressed:
                 # If this fails, the connection ends, and the batch fails over with all others.
-                self._dictionaries.decompress(response.get)
+                self._dictionaries.decompress(columns)
             batch = self._forget(batch_id)
             self._has_just_received |= not batch.is_multi_key
             if self._hedging and type(batch) in HEDGED:
                 self._hedging[batch.is_multi_key].record(self.address, self._loop.time() - batch.sent_at)
-            if is_read and batch.is_multi_key and (values := response.get.values):
+            if columns is not None and batch.is_multi_key and (values := columns.values):
                 self._pending.record_value_size(len(values[0]))
             try:
                 self._dispatcher.on_response(self, batch, response)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -144,6 +143,8 @@ class Router(Dispatcher):
         writes.
         """
         first = self.stream(key)
+        if first is self._default_stream:
+            return first
         owner_choice = self._hot.owner_choice(key)
         if not owner_choice or self._placement is None or first.has_pending_write(key):
             return first
@@ -415,11 +416,13 @@ class Router(Dispatcher):
 
     def _record_hot_keys(self, batch: Batch, response: pb.ExchangeResponse) -> None:
         """Records the hot keys. Until the client knows that a key is hot, each of its callers has a row."""
-        callers = Counter[str]()
-        for row in response.get.hot:
-            callers[batch.keys[row]] += batch.receiver.callers(row)
+        callers: dict[str, int] = {}
+        columns = response.get
+        for row in columns.hot[:]:
+            key = batch.keys[row]
+            callers[key] = callers.get(key, 0) + batch.receiver.callers(row)
         for key, count in callers.items():
-            self._hot.record(key, response.get.hot_ms, count)
+            self._hot.record(key, columns.hot_ms, count)
 
     def _release_failed_leases(self, batch: Batch, response: pb.ExchangeResponse) -> None:
         """Releases the leases of rows that have an error, because no caller gets them."""

@@ -208,7 +208,7 @@ class SyncClient(Generic[Value]):
     ) -> dict[str, Value | CacheServiceError]: ...
     def get_many(self, keys: Iterable[str], **options: Any) -> Any:
         """Returns the values of the keys that have one. `Client.get_many` explains what happens on errors."""
-        wanted = distinct(keys)
+        wanted = keys if type(keys) is list else distinct(keys)
         return self._run(lambda cache: cache.get_many(wanted, **options))
 
     def set(
@@ -439,8 +439,9 @@ class SyncClient(Generic[Value]):
         self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
     ) -> int | None:
         """Adds `delta` to a counter and returns the result. See `Client.incr` for the options."""
-        options: dict[str, Any] = {"initial": initial, "ttl": ttl, "if_present": if_present}
-        total: int | None = self._run(lambda cache: cache.incr(key, delta, **options))
+        total: int | None = self._run(
+            lambda cache: cache.incr(key, delta, initial=initial, ttl=ttl, if_present=if_present)  # type: ignore[call-overload]
+        )
         return total
 
     def invalidate_tag(self, tag: str) -> Invalidated:
