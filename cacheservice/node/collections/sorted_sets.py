@@ -232,6 +232,8 @@ class PackedSortedSet:
 
     def _read(self, rows: range, scored: bool = True) -> Scored:
         """Returns the members in `rows` (step 1 or -1) and, if `scored`, their scores."""
+        if not rows:
+            return [], []  # Its start may be beyond its stop; see findings/mypyc-reversed-slice.sh.
         start, stop, descending = rows.start, rows.stop, rows.step < 0
         if descending:
             start, stop = stop + 1, start + 1

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from cacheservice.errors import FailedPrecondition
+from cacheservice.errors import CounterOverflow, FailedPrecondition
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.sorted_sets import AddRule, PackedSortedSet, ScoreRange
@@ -29,6 +29,11 @@ KEEP = st.one_of(st.just(0), st.integers(-8, 8), st.integers(-BULK_LOOKUP_THRESH
 RANKS = st.integers(-12, 12)
 STOPS = st.one_of(st.none(), RANKS)
 HEAD = b"what lies before it"
+
+
+def is_rounded(score: float, delta: float) -> bool:
+    """Whether a double cannot hold the sum of two 64-bit integers."""
+    return score.is_integer() and abs(score) < 2**64 and int(score) + int(delta) != score + delta
 
 
 class SortedSetMachine(RuleBasedStateMachine):
@@ -57,6 +62,11 @@ class SortedSetMachine(RuleBasedStateMachine):
 
     @rule(deltas=st.dictionaries(MEMBERS, st.integers(-2, 2).map(float), max_size=3), keep=KEEP)
     def increment(self, deltas: dict[bytes, float], keep: int) -> None:
+        pairs = zip(self.other.scores_of(list(deltas)), deltas.values(), strict=True)
+        if any(is_rounded(score or 0.0, delta) for score, delta in pairs):
+            with pytest.raises(CounterOverflow):
+                self.held.increment(deltas, keep=keep)
+            return
         edit, sums = self.held.increment(deltas, keep=keep)
         self.write(edit)
         assert sums == self.other.increment(deltas, keep)
@@ -140,3 +150,16 @@ def test_an_infinite_score_and_its_opposite_have_no_sum() -> None:
     value = made(PackedSortedSet().add({b"a": inf, b"b": 1.0})[0])
     with pytest.raises(FailedPrecondition, match="not a number"):
         PackedSortedSet(value).increment({b"b": 1.0, b"a": -inf})
+
+
+@pytest.mark.parametrize("descending", [False, True])
+def test_ranks_that_end_before_they_start_are_empty(descending: bool) -> None:
+    held = PackedSortedSet(made(PackedSortedSet().add({b"a": 1.0, b"bb": 2.0, b"c": 3.0})[0]))
+    assert held.by_rank(3, 0, descending=descending) == ([], [])
+
+
+def test_the_model_expects_a_rounded_sum_to_be_refused() -> None:
+    machine = SortedSetMachine()
+    machine.add({b"a": 2.0**53}, AddRule.ALWAYS, 0)
+    machine.increment({b"a": 1.0}, 0)
+    machine.both_hold_the_same()
