@@ -351,7 +351,7 @@ class Shard:
     def is_repeatable(self, operation: Operation) -> bool:
         """Whether the operation may be executed twice. In a strict namespace, no write may."""
         return is_idempotent(operation) and not (
-            isinstance(operation, Write) and self.namespaces.of(operation.key).is_strict
+            self._has_strict and isinstance(operation, Write) and self.namespaces.of(operation.key).is_strict
         )
 
     def _apply_once(self, operation: KeyWrite) -> tuple[Success, Change | None]:
