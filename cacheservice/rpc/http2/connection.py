@@ -735,8 +735,6 @@ class Connection(FrameReader):
         self.write_many = write_many
         self.write_soon = write
         """Like `write`, for data that may wait until the end of this turn of the event loop."""
-        self.write_ping_ack = write
-        """Like `write`, for the acknowledgement of a PING."""
         self.send_window = frames.INITIAL_WINDOW
         self.frame_bytes = frames.DEFAULT_FRAME_BYTES
         """Maximum payload of a frame that is sent."""
@@ -1098,7 +1096,7 @@ class Connection(FrameReader):
             raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
         if not flags & Flag.ACK:
             self.floods.pinged(is_paused=self.is_paused)
-            self.write_ping_ack(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
+            self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
         elif payload == _LEAVING and self._is_leaving and not self.is_going_away:
             self._accept_no_more()
 

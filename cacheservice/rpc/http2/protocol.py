@@ -25,8 +25,6 @@ PING_TIMEOUT_SECONDS = 5.0
 """Time to wait for data after a keepalive PING before the connection is closed."""
 PROBE_SECONDS = 2.0
 """Time to wait for data after a PING that was sent because a response is late."""
-PING_INTERVAL_SECONDS: Final = 0.01
-"""Minimum time between a server's acknowledgements to a client that sends one PING after the other."""
 
 MAX_AGE_SECONDS = 60.0
 """Age of a connection at which a server asks the client to open a new one for its next calls.
@@ -115,36 +113,6 @@ class CorkedWriter:
             self._write(held[0] if len(held) == 1 else b"".join(held))
 
 
-class PingPacer:
-    """Delays the acknowledgement of a PING until PING_INTERVAL_SECONDS after the previous one.
-
-    grpc-go estimates the bandwidth with a PING after every response, unless its last PING is unacknowledged.
-    Without pacing, each call of a single caller costs two reads and two writes instead of one.
-    """
-
-    def __init__(self, write: Write) -> None:
-        self._write = write
-        self._loop = asyncio.get_running_loop()
-        self._held = b""
-        self._due = 0.0
-        self._timer: asyncio.TimerHandle | None = None
-
-    def write(self, ack: bytes) -> None:
-        """Sends or holds an acknowledgement. A second one releases the first, so at most one is held."""
-        self._held += ack
-        if self._timer is None and self._loop.time() < self._due:
-            self._timer = self._loop.call_at(self._due, self._flush)
-        else:
-            self._flush()
-
-    def _flush(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        held, self._held, self._timer = self._held, b"", None
-        self._due = self._loop.time() + PING_INTERVAL_SECONDS
-        self._write(held)
-
-
 class Http2Protocol(asyncio.Protocol):
     """Passes a socket's data to a Connection, and closes the socket when it is no longer needed."""
 
@@ -191,8 +159,6 @@ class Http2Protocol(asyncio.Protocol):
             writer.write, writer.write_many, self._max_message_bytes, self._accept, self._shared_budget
         )
         self.connection.write_soon = writer.write_soon
-        if self._accept is not None:
-            self.connection.write_ping_ack = PingPacer(self._write_unless_closing).write
         self.connection.peer_names = names_in(self._transport.get_extra_info("peercert"))
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self.connection.begin()
@@ -206,10 +172,6 @@ class Http2Protocol(asyncio.Protocol):
             with suppress(OSError):
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         self._on_open(self)
-
-    def _write_unless_closing(self, data: bytes) -> None:
-        if self._transport is not None and not self._transport.is_closing():
-            self._writer.write(data)
 
     def is_backing_off(self) -> bool:
         """Whether TCP's retransmission timer has expired twice in a row. Always False except on Linux.
