@@ -201,7 +201,6 @@ class Http2Protocol(asyncio.Protocol):
         if self._is_closing:
             return
         self._has_received = True
-        was_ready = self.connection.is_ready
         refusals, decoded = self.connection.refusals.writes, self.connection.headers.decoded
         try:
             self._receive(data)
@@ -211,7 +210,7 @@ class Http2Protocol(asyncio.Protocol):
             reraise_interruption(failure)
             _log.exception("bug in the handler of a stream; closing the connection")
             self._fail("internal error; the log has the details")
-        if not was_ready and self.connection.is_ready and not self.ready.done():
+        if self.connection.is_ready and not self.ready.done():
             self.ready.set_result(None)
         was_expensive = len(data) >= READ_BYTES or self.connection.headers.decoded - decoded >= DECODED_BYTES
         if was_expensive and self._accept is not None:
