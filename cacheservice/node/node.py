@@ -256,7 +256,9 @@ class Node:
         is_new_handoff = ownership.configuration.handoff != before.handoff
         if is_new_handoff and self.replicator.hints.has_gap:
             self.replicator.hints.clear()
-        self.shard.leases.term_began(lambda key: is_unbroken and ownership.is_holder(key))
+        self.shard.leases.term_began(
+            lambda key: (is_unbroken and ownership.is_holder(key)) or ownership.has_missed_no_write(key)
+        )
         self.listing.term_ended(before)
         if self.node_id in before.members and not is_unbroken:
             self.events.missed_writes()

@@ -194,6 +194,11 @@ class Ownership:
         """Whether this node receives all writes of the key in this term."""
         return self.is_primary(key) or self._node_id in self.holders(key).replicas
 
+    def has_missed_no_write(self, key: str) -> bool:
+        """Whether this node is in sync for the key or, while it is excluded, no other node serves the key."""
+        holders = self.holders(key)
+        return self._node_id in holders.in_sync if self.joined else not holders.primary
+
     def is_serving(self) -> bool:
         """Whether this node is a member, and has recently heard that its term is the current one."""
         return self._clock.now_ms() < self.lease_until
