@@ -312,7 +312,7 @@ class Restorer:
         is_superseded = recovery.stage is Stage.RUNNING or not self._may_restore_all
         has_journal = node.shard.namespaces.strictest_journal()
         if is_superseded:
-            reason = "it is not the last state of an orderly stop, and restore_after_crash is false"
+            reason = "it may lack the last writes, and restore_after_crash is false"
             if recovery.stage is Stage.RUNNING:
                 reason = f"{recovery.node_ids[0]} has newer data"
             action = "restoring only the journaled entries of" if has_journal else "starting without"

@@ -163,11 +163,9 @@ class Agreement:
     def record_lifeline(self, lifeline: Lifeline) -> None:
         """Records a message on the lifeline to another node, or the lifeline's end."""
         self._lifelines[lifeline.node_id, lifeline.disk] = lifeline
-        if lifeline.has_ended and self._ownership.is_minority:
-            self._needs_review.set()
 
     def has_gone_on_without(self, node_id: str, process: int) -> bool:
-        """Returns `Lifeline.has_gone_on` for an observer. It turns true before this node serves apart."""
+        """Whether this node's accepted or committed term has excluded another node's process."""
         known = self._vote.accepted, self._ownership.configuration
         return any(each.term and not each.joined(node_id, process) for each in known)
 

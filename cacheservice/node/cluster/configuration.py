@@ -70,7 +70,7 @@ class Placement:
     forked_after: int = 0
     """The `majority_term` at the time of the last fork."""
     rivals: Voters = frozenset()
-    """Absent voters that may be serving separately. If one is lost, nobody can name the keys it wrote."""
+    """Absent voters that may be serving separately. If one is lost, nobody can list the keys it wrote."""
 
     @property
     def is_minority(self) -> bool:
@@ -253,7 +253,7 @@ class Lifeline(NamedTuple):
     node_id: str
     disk: int
     has_gone_on: bool
-    """Whether the node has accepted a term without the observer, and has shared no term with it since."""
+    """Whether the node has accepted a term without the lifeline's owner, and none with it since."""
     has_ended: bool
     """Whether the node's process has closed the connection, so that `has_gone_on` is final."""
 

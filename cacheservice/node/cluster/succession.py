@@ -6,7 +6,7 @@
 3. Once all nodes are back and all hints are delivered, the earlier ranks apply again.
 4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
    it, the entries are placed by the target ring, and all ranks are equal.
-5. If writes may have been acknowledged that no member can name, all volatile entries are dropped: the nodes
+5. If writes may have been acknowledged that no member can list, all volatile entries are dropped: the nodes
    that may have served separately (`_find_rivals`) are lost, or return without a list of their writes.
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
@@ -343,10 +343,14 @@ class _Succession:
             rivals |= {voter for voter in unheard if voter[0] in placed.members or not placed.is_minority}
         returned = self._attending(rivals)
         return frozenset(
-            voter
-            for voter in rivals
-            if voter[0] not in returned
-            and not any(each.has_ended and not each.has_gone_on for each in self._lifelines_to(voter))
+            each for each in rivals if not (each[0] in returned or self._has_stopped_in_time(each))
+        )
+
+    def _has_stopped_in_time(self, rival: tuple[str, int]) -> bool:
+        """Whether a rival's process has ended before it accepted a term without the participants."""
+        is_confirmed = rival[0] in self._survey.stopped or rival[0] in self._survey.statuses
+        return is_confirmed and any(
+            each.has_ended and not each.has_gone_on for each in self._lifelines_to(rival)
         )
 
     def _lifelines_to(self, voter: tuple[str, int]) -> list[Lifeline]:
@@ -354,12 +358,10 @@ class _Succession:
         return [line for line in reported if (line.node_id, line.disk) == voter]
 
     def _has_gone_on(self, rival: tuple[str, int]) -> bool:
-        """Whether a rival went on before the participants did, or went on and has stopped since."""
+        """Whether a rival has excluded the participants, and either did so first or has stopped since."""
         lifelines = self._lifelines_to(rival)
-        is_new = rival not in self._last.volatile.rivals
-        return all(each.has_gone_on for each in lifelines) and any(
-            is_new or each.has_ended for each in lifelines
-        )
+        counts = rival not in self._last.volatile.rivals or rival[0] in self._survey.stopped
+        return counts and bool(lifelines) and all(each.has_gone_on for each in lifelines)
 
     def _is_any_lost(self, rivals: Voters, quorum: _Quorum) -> bool:
         """Whether the participants must do without the writes of a rival, because it is gone or replaced."""

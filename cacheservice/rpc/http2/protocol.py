@@ -144,7 +144,7 @@ class Http2Protocol(asyncio.Protocol):
         self._is_suspect = False
         """Whether a response was late, and nothing has been received since."""
         self.has_received_eof = False
-        """Whether the peer has closed the connection in order, so that all its data has arrived."""
+        """Whether the peer has closed the connection with a FIN, so that all its data has arrived."""
         self.stays_open = False
         """Whether a client's connection stays open while it has no streams."""
         self._expires_at = self._loop.time() + MAX_AGE_SECONDS
@@ -172,6 +172,21 @@ class Http2Protocol(asyncio.Protocol):
             with suppress(OSError):
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         self._on_open(self)
+
+    def use_tcp_keepalive(self) -> None:
+        """Replaces this side's PINGs by TCP keepalive, which the kernel answers even for a hung peer."""
+        if self._timer is not None:
+            self._timer.cancel()
+        options = {
+            "TCP_KEEPIDLE": KEEPALIVE_SECONDS,
+            "TCP_KEEPINTVL": PING_TIMEOUT_SECONDS,
+            "TCP_KEEPCNT": 2.0,
+        }
+        with suppress(OSError):
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for name, value in options.items():
+                if hasattr(socket, name):
+                    self._socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), int(value))
 
     def is_backing_off(self) -> bool:
         """Whether TCP's retransmission timer has expired twice in a row. Always False except on Linux.

@@ -34,7 +34,7 @@ class Lifelines:
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
 
     def follow(self, reachable: Collection[Member]) -> None:
-        """Connects to new members. Connections to others stay until they end, since their end is the news."""
+        """Connects to new members. Connections to dead members stay open, because a FIN may still come."""
         self._addresses = {each.node_id: each.address for each in reachable if each.node_id != self._node_id}
         for peer in self._addresses.items() - self._tasks.keys():
             self._tasks[peer] = asyncio.create_task(self._reconnect(*peer), context=Context())
@@ -47,7 +47,7 @@ class Lifelines:
     async def _reconnect(self, node_id: str, address: str) -> None:
         connector = self._channels.connector_to(node_id)
         while self._addresses.get(node_id) == address:
-            with suppress(CallFailed):
+            with suppress(CallFailed, OSError):
                 await self._listen(connector, node_id, address)
             await asyncio.sleep(REDIAL_SECONDS)
         del self._tasks[node_id, address]
@@ -66,8 +66,9 @@ class Lifelines:
 
         header = PeerHeader(cluster_id=self._cluster_id, from_node=self._node_id, to_node=node_id)
         request = LifelineRequest(header=header, process=self._agreement.process).SerializeToString()
-        protocol = await connector.connect(address, CONNECT_SECONDS)
         head = connector.authorized(connector.head(_PATH, address))
+        protocol = await connector.connect(address, CONNECT_SECONDS)
+        protocol.use_tcp_keepalive()  # A process that dies with an unread PING sends no FIN, but a reset.
         call, has_ended = ClientCall(protocol, head, received, lambda: None, request), True
         try:
             await call.finished()

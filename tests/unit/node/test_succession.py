@@ -218,7 +218,9 @@ def test_volatile_entries_are_dropped_once_a_silent_half_is_lost(fate: str) -> N
     if fate in ("stops", "is erased"):
         nodes.update("b", process=1, disk=2, vote=Vote())
     present = {"serves and stops": "a", "is forgotten": "a", "is replaced": "ac"}.get(fate, "ab")
-    after = nodes.elect(present, forgotten="b" * (fate == "is forgotten")).volatile
+    after = nodes.elect(
+        present, stopped="b" * (fate == "serves and stops"), forgotten="b" * (fate == "is forgotten")
+    ).volatile
     assert ("a" in after.disks, after.rivals) == (fate in ("returns", "stops"), frozenset())
 
 
