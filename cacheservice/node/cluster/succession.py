@@ -342,6 +342,10 @@ class _Succession:
         if self._running and 2 * len(unheard) >= len(voters):
             rivals |= {voter for voter in unheard if voter[0] in placed.members or not placed.is_minority}
         returned = self._attending(rivals)
+        witnesses = [self._present[each].vote.accepted for each in returned]
+        has_forked = any(not each.term or each.volatile.diverged_at(placed) for each in witnesses)
+        if witnesses and not has_forked and len(rivals) - len(returned) < len(self._attending(voters)):
+            return frozenset()  # Without the returning nodes, the other rivals were too few to serve.
         return frozenset(
             each for each in rivals if not (each[0] in returned or self._has_stopped_in_time(each))
         )

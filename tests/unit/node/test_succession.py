@@ -234,6 +234,13 @@ def test_the_rest_of_a_returning_half_is_awaited_only_while_a_member_reaches_it(
     assert not nodes.elect("abc").volatile.disks
 
 
+def test_a_returning_node_shows_that_its_half_has_not_served() -> None:
+    nodes = Nodes("abcd")
+    nodes.elect("ab", dead="cd")
+    nodes.update("abc", unreachable=frozenset("d"))
+    assert nodes.elect("abc").volatile.disks
+
+
 def test_a_cut_link_excludes_one_end_and_never_the_other_in_turn() -> None:
     nodes = Nodes("abcdefg")
     nodes.elect("bcdefg")
