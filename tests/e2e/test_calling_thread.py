@@ -15,7 +15,9 @@ from typing import Any
 import pytest
 
 from cacheservice import JsonCodec, SyncClient
+from cacheservice.client.sync.driver import Encoded
 from cacheservice.client.sync.session import IDLE_SECONDS
+from cacheservice.errors import WrongKind
 from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e.test_sync_client import run
@@ -43,6 +45,18 @@ def test_it_reads_what_others_read(cache: SyncClient) -> None:
         assert cache.get_many(["lone:changed", KEYS[0]]) == {"lone:changed": value, KEYS[0]: KEYS[0].encode()}
     cache.delete("lone:changed")
     assert cache.get("lone:changed") is None
+
+
+def test_inline_reads_leave_errors_to_the_general_path(cache: SyncClient) -> None:
+    def is_inline() -> bool:
+        found = cache._driver.run(lambda client: client.get_many(KEYS), keys=KEYS)
+        assert (found.values if isinstance(found, Encoded) else found) == {key: key.encode() for key in KEYS}
+        return isinstance(found, Encoded)
+
+    cache.hash("lone:hash").set({"a": b"1"}, ttl=600)
+    wait_until(is_inline, "a read on the fast path")
+    with pytest.raises(WrongKind):
+        cache.get("lone:hash")
 
 
 def test_values_that_cannot_be_decoded_are_missing(cache: SyncClient) -> None:
@@ -170,6 +184,9 @@ def trace(frame, event, _):
 def write():
     cache.set("point:a", b"interrupted")
 
+def read():
+    cache.get("point:a")
+
 def check_write(value):
     cache.set("point:a", value, ttl=600)
     assert cache.get("point:a") == value
@@ -182,7 +199,7 @@ def pop():
 def check_pop(value):
     assert jobs.range() == [b"1", b"2"], value
 
-for operation, check in ((write, check_write), (pop, check_pop)):
+for operation, check in ((write, check_write), (read, check_write), (pop, check_pop)):
     point = left = 0
     while left <= 0:
         point += 1 if os.environ.get("SOAK") else 7

@@ -22,7 +22,7 @@ from cacheservice.client import Outcome
 from cacheservice.client.sync import forking
 from cacheservice.errors import InvalidArgument, NotACounter, Unavailable
 from cacheservice.testing import ProcessCluster, wait_until
-from tests.unit.client.conftest import waiting_calls
+from tests.unit.client.conftest import inner_client, waiting_calls
 
 
 @pytest.fixture
@@ -295,9 +295,9 @@ def test_nothing_is_left_of_a_client_that_is_opened_and_closed_again(cache: Sync
     for _ in range(3):
         with cache:
             cache.get("sync:a")
-            kept.append(ref(cache._driver.session))
+            kept.append(ref(inner_client(cache)))
     gc.collect()
-    assert [session() for session in kept[:2]] == [None, None]
+    assert [client() for client in kept[:2]] == [None, None]
 
 
 def test_a_client_that_is_dropped_ends_its_thread(shared_cluster: ProcessCluster) -> None:

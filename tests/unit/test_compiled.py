@@ -16,6 +16,7 @@ HOT_PATH = (
     "client/batching",
     "client/cluster",
     "client/sync/driver.py",
+    "client/sync/inline_reads.py",
     "client/sync/reactor.py",
     "client/sync/session.py",
     "client/telemetry.py",

@@ -267,7 +267,7 @@ class ReadBatch(Batch):
         columns.keys.extend(self.keys)
 
     def results(self, response: pb.ExchangeResponse) -> list[Any]:
-        return _values_in(response.get)
+        return values_in(response.get)
 
     @staticmethod
     def joined(batches: Sequence[ReadBatch]) -> ReadBatch:
@@ -282,7 +282,7 @@ class ReadBatch(Batch):
         return type(self)([self.keys[row] for row in rows], receiver, self.deadlines, self.nearest)
 
 
-def _values_in(columns: pb.GetResultColumns) -> list[bytes | None]:
+def values_in(columns: pb.GetResultColumns) -> list[bytes | None]:
     """Returns the value of each key that was read, or None if there is none."""
     values: list[bytes | None] = cast("list[bytes | None]", columns.values[:])
     if all(values):

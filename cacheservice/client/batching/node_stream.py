@@ -38,6 +38,7 @@ from cacheservice.limits import SLOW_SECONDS
 from cacheservice.otel import TracedFuture
 from cacheservice.rpc.channel import ClientCall
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire_format import tag, varint, with_column
 
 _log = logging.getLogger(__name__)
 
@@ -58,6 +59,10 @@ MAX_ABANDONED: Final = 1_000
 
 Beyond it, such leases are left to expire.
 """
+
+_BATCH_ID: Final[bytes] = bytes([pb.ExchangeRequest.BATCH_ID_FIELD_NUMBER << 3])
+_GET: Final[bytes] = tag(pb.ExchangeRequest.GET_FIELD_NUMBER)
+_KEYS: Final[bytes] = tag(pb.GetColumns.KEYS_FIELD_NUMBER)
 
 
 class Dispatcher(ABC):
@@ -133,6 +138,9 @@ class NodeStream:
         """Number of batches in flight, by `Batch.slot`."""
         self._keys = {False: 0, True: 0}
         self._last_id = 0
+        self.inline_id = 0
+        """Batch id of the inline read that awaits its response; 0 if there is none."""
+        self.inline_response: Any = None
         self._has_received = False
         """Whether the node has responded since the stream was opened."""
         self._has_just_received = False
@@ -177,6 +185,17 @@ class NodeStream:
         if self._may_send:
             self.wake()
         return future
+
+    def send_inline(self, request: bytes, keys: list[str]) -> bool:
+        """Sends a serialized read, plus these keys, if the stream is idle. It is never retried."""
+        call = self._call
+        if call is None or self._is_ending or call.stream.is_blocked or not (self.is_usable and self.is_idle):
+            return False
+        self._last_id += 1
+        self.inline_id, self.inline_response = self._last_id, None
+        request += _BATCH_ID + varint(self._last_id)
+        call.stream.send(with_column(request, _GET, b"", _KEYS, [key.encode() for key in keys]))
+        return True
 
     def read_hot(self, key: str) -> asyncio.Future[bytes | None]:
         """Queues a read that any owner of the key may serve."""
@@ -314,7 +333,7 @@ class NodeStream:
 
     def ended(self) -> bool:
         """Called when the stream has ended; returns whether the node had responded on it."""
-        self._call = None
+        self._call, self.inline_id = None, 0
         self._dictionaries = ReceivedDictionaries()
         self._may_send = False
         had_responses, self._has_received = self._has_received, False
@@ -455,6 +474,11 @@ class NodeStream:
         self.is_usable, self._has_received = not self.is_avoided, True
         if self._call is not None:
             self._call.clock.observe(response.clock_ms)
+        if batch_id and batch_id == self.inline_id:
+            if response.get.compressed:
+                self._dictionaries.decompress(response.get)
+            self.inline_id, self.inline_response = 0, response
+            return
         if batch_id in self._in_flight:
             # While this reference exists, protobuf need not wrap the field again for each access.
             columns: Any = response.get if isinstance(self._in_flight[batch_id], ReadBatch) else None

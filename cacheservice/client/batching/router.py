@@ -255,7 +255,7 @@ class Router(Dispatcher):
             self._leaving.append(self._streams.pop(address))
         self._close_departed()
         if self._leaving:
-            self._schedule_check()
+            self.schedule_check()
 
     def _close_departed(self) -> None:
         """Closes the streams to dead nodes, and the idle streams to nodes that have left.
@@ -306,7 +306,7 @@ class Router(Dispatcher):
         rows = [row for row in range(len(batch.keys)) if row not in dropped]
         if waiting := [row for row in rows if batch.keys[row] in blocked]:
             self._postponed.append(batch.select(waiting))
-            self._schedule_check()
+            self.schedule_check()
         ready = [row for row in rows if batch.keys[row] not in blocked]
         return batch.select(ready) if ready else None
 
@@ -324,12 +324,12 @@ class Router(Dispatcher):
         """Records a unary write that may be executed until `expires_at`, although its caller has given up."""
         self.abandoned.add(key, request_id, expires_at)
         if not (self._is_closed or self._loop.is_closed()):
-            self._schedule_check()
+            self.schedule_check()
 
     def abandon_call(self, call: AbandonedCall) -> None:
         """Records an invalidation or a message that later writes or messages must wait for."""
         self.abandoned.calls.append(call)
-        self._schedule_check()
+        self.schedule_check()
 
     def abandon_all(self) -> None:
         """Records the writes in flight for `take_over`, because the event loop is about to be discarded."""
@@ -384,10 +384,18 @@ class Router(Dispatcher):
                 for stream, rows in self._by_stream(batch.keys).items():
                     stream.add(batch.select(rows))
 
-    def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
+    @property
+    def knows_ring(self) -> bool:
+        return self._placement is not None
+
+    def check_ring(self, stream: NodeStream, response: pb.ExchangeResponse) -> None:
+        """Fetches the topology if the node has responded with another ring."""
         placement = self._placement
         if placement is not None and response.ring_epoch != placement.epoch and stream not in self._leaving:
             self._watch.on_ring_mismatch(stream.address, response.ring_epoch)
+
+    def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
+        self.check_ring(stream, response)
         if response.HasField("refused"):
             error = from_status(response.refused)
             if isinstance(error, Unauthenticated) and not batch.rounds:
@@ -404,7 +412,7 @@ class Router(Dispatcher):
                 batch.fail(error)
             return
         if isinstance(batch, ReadBatch):
-            if response.get.hot_ms and placement is not None:
+            if response.get.hot_ms and self.knows_ring:
                 self._record_hot_keys(batch, response)
             if isinstance(batch, LeasedReadBatch) and response.errors:
                 self._release_failed_leases(batch, response)
@@ -481,7 +489,7 @@ class Router(Dispatcher):
             rest.error = self._nodes.with_connect_error(stream.address, error)
             if rest.is_in_doubt and not self._is_closed:
                 self._postponed.append(rest)
-                self._schedule_check()
+                self.schedule_check()
             else:
                 rest.fail(rest.error)
 
@@ -550,7 +558,7 @@ class Router(Dispatcher):
         return asyncio.gather(*closing, return_exceptions=True)
 
     def _caller(self, keys: Sequence[str]) -> MultiKeyCaller:
-        self._schedule_check()
+        self.schedule_check()
         return MultiKeyCaller(self._new_future(), len(keys))
 
     def _new_future(self) -> asyncio.Future[Any]:
@@ -588,12 +596,12 @@ class Router(Dispatcher):
 
         It fails over after half the remaining time if another node is left.
         """
-        self._schedule_check()
+        self.schedule_check()
         now = self._loop.time()
         others = len(self._nodes.addresses) - len(tried)
         return deadline, now + (deadline - now) / 2 if others > 1 else deadline
 
-    def _schedule_check(self) -> None:
+    def schedule_check(self) -> None:
         """Starts checking deadlines, which continues until no operation is waiting."""
         if self._checking is None:
             due = self._loop.time() + CHECK_SECONDS
@@ -613,7 +621,7 @@ class Router(Dispatcher):
         self._route_postponed()
         self._close_departed()
         if self.abandoned.by_key or self.abandoned.calls or not all(stream.is_idle for stream in streams):
-            self._schedule_check()
+            self.schedule_check()
 
 
 def _select_rows(column: list[Item], rows: Sequence[int]) -> list[Item]:

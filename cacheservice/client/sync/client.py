@@ -35,7 +35,7 @@ from cacheservice.client.sync.collections import (
     SyncUnsortedSet,
     SyncValueList,
 )
-from cacheservice.client.sync.driver import Driver
+from cacheservice.client.sync.driver import Driver, Encoded
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.loop import in_task
 from cacheservice.client.sync.session import AwaitedCall, SessionEnded
@@ -120,6 +120,7 @@ class SyncClient(Generic[Value]):
         self.target = self._new_client().nodes.targets[0]
         self._cached_prefixes = cached_prefixes(near_cache)
         self._unsaved: UnsavedValues[SyncWriteBehind] = UnsavedValues()
+        self._has_plain_reads = read_preference == "owner" and near_cache is None and not hedged_reads
         self._driver = Driver(self._new_client)
         self._finalizer = finalize(self, self._driver.close_soon)
         self._finalizer.atexit = False
@@ -184,7 +185,18 @@ class SyncClient(Generic[Value]):
         self, key: str, default: Default | None = None, *, read_preference: ReadPreference | None = None
     ) -> Value | Default | None:
         """Returns the value, fresh or stale, or `default` if there is none."""
-        return self._run(lambda cache: cache.get(key, default, read_preference=read_preference))
+        values = self._values
+        found = self._driver.run(
+            lambda cache: (cache._view(values) if self._parent else cache).get(
+                key, default, read_preference=read_preference
+            ),
+            False,
+            [checked_key(key)] if self._has_plain_reads and read_preference is None else None,
+        )
+        if type(found) is Encoded:
+            data = found.values.get(key)
+            return default if data is None else values.read(key, data, default)
+        return found  # type: ignore[no-any-return]
 
     def lookup(self, key: str, *, read_preference: ReadPreference | None = None) -> Lookup[Value]:
         """Returns the value with its metadata, such as its version and its remaining time to live."""
@@ -208,8 +220,13 @@ class SyncClient(Generic[Value]):
     ) -> dict[str, Value | CacheServiceError]: ...
     def get_many(self, keys: Iterable[str], **options: Any) -> Any:
         """Returns the values of the keys that have one. `Client.get_many` explains what happens on errors."""
-        wanted = keys if type(keys) is list else distinct(keys)
-        return self._run(lambda cache: cache.get_many(wanted, **options))
+        wanted = distinct(keys)
+        found = self._driver.run(
+            self._in_view(lambda cache: cache.get_many(wanted, **options)),
+            False,
+            [*map(checked_key, wanted)] if self._has_plain_reads and not options else None,
+        )
+        return self._values.read_many(found.values) if type(found) is Encoded else found
 
     def set(
         self,

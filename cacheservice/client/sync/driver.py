@@ -14,6 +14,13 @@ from cacheservice.client.sync.loop import Work
 from cacheservice.client.sync.session import Call, Session, SessionEnded
 
 
+class Encoded:
+    """The result of a call whose keys were read inline: the values that were found, still to be decoded."""
+
+    def __init__(self, values: dict[str, bytes]) -> None:
+        self.values = values
+
+
 class Driver:
     """Runs coroutines with a Client from `new_client`, which it replaces with each session. Thread-safe."""
 
@@ -23,8 +30,8 @@ class Driver:
         self._nested: Driver | None = None
         """Serves calls from inside the session's loop, which cannot wait for that loop."""
 
-    def run(self, work: Work, is_wait: bool = False) -> Any:
-        """Runs `work` without a Task, and returns its result. See `Call` for `is_wait`."""
+    def run(self, work: Work, is_wait: bool = False, keys: list[str] | None = None) -> Any:
+        """Runs `work` without a Task, and returns its result. See `Call` for the options."""
         while True:
             session = self.session
             if session is not None and session.is_led_by_this_thread():
@@ -32,7 +39,10 @@ class Driver:
             if session is None or session.is_stopping or session.process != os.getpid():
                 session = self._open()
             call = Call(work, is_wait)
+            call.keys = keys
             session.run(call)
+            if call.found is not None:
+                return Encoded(call.found)
             if call.error is None:
                 return call.result
             if not isinstance(call.error, SessionEnded):

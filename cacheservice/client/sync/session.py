@@ -25,6 +25,7 @@ from typing import Any, Final
 from cacheservice.client.batching.router import Router
 from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
+from cacheservice.client.sync.inline_reads import InlineReader
 from cacheservice.client.sync.loop import CallerLoop, Work, steps_of
 from cacheservice.client.sync.reactor import Reactor
 from cacheservice.errors import DeadlineExceeded, OutcomeUnknown
@@ -61,6 +62,10 @@ class Call:
     awaited: asyncio.Future[Any] | None = None
     must_cancel = False
     waited = 0.0
+    keys: list[str] | None = None
+    """The keys, if the work is a plain read."""
+    found: dict[str, bytes] | None = None
+    """The encoded values, if the keys were read inline instead of running the work."""
     wakeup: Any = None
     """The lock that a follower waits for."""
 
@@ -119,6 +124,8 @@ class Session:
         self._loop = CallerLoop()
         self.reactor: Reactor = self._loop.reactor
         self._router: Router | None = None
+        self._reader: InlineReader | None = None
+        self._last_thread: int | None = None
         self._previous: Session | None = None
         """The session whose state has yet to be taken over."""
         if previous is not None and previous.process == self.process:
@@ -338,6 +345,7 @@ class Session:
         if previous is not None:
             self.client._take_over(previous.client)
         self._router = self.client._router()
+        self._reader = InlineReader(self._router, self.client.hot, self.reactor, self.client.timeout)
         if previous is not None and previous._router is not None:
             self._router.take_over(previous._router)
         self._previous = None
@@ -351,7 +359,14 @@ class Session:
         elif call.is_abandoned or call.is_done:
             self._finish(call, SessionEnded())
         elif not self.is_stopping:
-            call.context.run(self._step, call)
+            is_alone = len(self._calls) == 1 and call.thread == self._last_thread
+            self._last_thread = call.thread
+            if is_alone and call.keys and self._reader is not None and self._leader.get(None) is call:
+                call.found = self._reader.read(call.keys, self._inbox)
+            if call.found is None:
+                call.context.run(self._step, call)
+            else:
+                self._finish(call, None)
 
     def _step(self, call: Call, _: object = None) -> None:
         """Runs the coroutine until it awaits a future, as a Task does."""
