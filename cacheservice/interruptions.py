@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import signal
 from opcode import opname
+from traceback import walk_stack
 from types import FrameType, TracebackType
 
 _OWN_PACKAGES = ("builtins", "asyncio", "cacheservice")
@@ -22,7 +23,7 @@ def is_interruption(error: BaseException) -> bool:
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
-        if not _is_own(trace.tb_frame.f_globals.get("__name__")) and _is_handler(trace.tb_frame):
+        if _is_handler(trace.tb_frame):
             return True
     return trace is not None and _was_injected(error, trace)
 
@@ -33,12 +34,19 @@ def reraise_interruption(error: BaseException | None) -> None:
         raise error
 
 
+def is_in_signal_handler() -> bool:
+    """Whether a signal handler is among this function's callers."""
+    return any(_is_handler(frame) for frame, _ in walk_stack(inspect.currentframe()))
+
+
 def _is_own(module: object) -> bool:
     return str(module).partition(".")[0] in _OWN_PACKAGES
 
 
 def _is_handler(frame: FrameType) -> bool:
     """Whether the function got its caller's frame as an argument, or is installed for a common signal."""
+    if _is_own(frame.f_globals.get("__name__")):
+        return False
     names, rest, _, values = inspect.getargvalues(frame)
     arguments = [values.get(name) for name in names]
     if rest is not None and isinstance(values.get(rest), tuple):
@@ -49,8 +57,10 @@ def _is_handler(frame: FrameType) -> bool:
 
 
 def _was_injected(error: BaseException, origin: TracebackType) -> bool:
-    """Whether a foreign class without arguments has appeared in our own code, and not at a `raise`."""
+    """Whether a foreign class without any message has appeared in our own code, and not at a `raise`."""
     frame = origin.tb_frame
-    if error.args or _is_own(type(error).__module__) or not _is_own(frame.f_globals.get("__name__")):
+    if error.args or type(error).__str__ is not BaseException.__str__:
+        return False
+    if _is_own(type(error).__module__) or not _is_own(frame.f_globals.get("__name__")):
         return False
     return opname[frame.f_code.co_code[origin.tb_lasti]] != "RAISE_VARARGS"

@@ -79,7 +79,7 @@ from cacheservice.client.values.results import (
 )
 from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable, format_key
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
@@ -1102,8 +1102,11 @@ class Client(Generic[Value]):
 
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         self._loading()  # Binds the client to the running event loop.
-        if pop.was_cut_off(asyncio.get_running_loop()):
-            pop.response = self._router().retry_last(operation_of(pop.request), pop.sent_at)
+        if pop.response is not None and pop.was_cut_off(asyncio.get_running_loop()):
+            pop.response = self._router().retry_cut_off(pop.response)
+            if pop.response is None:
+                key = format_key(pop.request.key)
+                _log.warning("an interrupted pop of %s seems not to have been sent, and is not undone", key)
         self._pops.undo(pop)
         if wait:
             await self._pops.settle(pop.request.key)

@@ -89,7 +89,9 @@ async def test_calls_inside_an_event_loop_and_inside_a_call(cache: SyncClient) -
         return cache.get(KEYS[0])
 
     task = asyncio.current_task()
-    assert cache.call(nested) == KEYS[0].encode()
+    assert cache.get(KEYS[0]) == KEYS[0].encode()
+    with pytest.raises(RuntimeError, match="within one of its own calls"):
+        cache.call(nested)
     assert asyncio.current_task() is task
 
 

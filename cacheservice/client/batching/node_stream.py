@@ -138,6 +138,8 @@ class NodeStream:
         """Number of batches in flight, by `Batch.slot`."""
         self._keys = {False: 0, True: 0}
         self._last_id = 0
+        self.last_non_idempotent: Batch | None = None
+        """The last such batch that was sent. An interruption may keep its results from their callers."""
         self.inline_id = 0
         """Batch id of the inline read that awaits its response; 0 if there is none."""
         self.inline_response: Any = None
@@ -452,6 +454,8 @@ class NodeStream:
             self._last_id += 1
             batch.mark_sent(self._loop.time(), self.address, deduplicates=call.has_clock)
             self._in_flight[self._last_id] = batch
+            if not batch.idempotent:
+                self.last_non_idempotent = batch
             self._busy[batch.slot] += 1
             self._keys[batch.is_multi_key] += len(batch.keys)
         first = self._last_id - len(batches) + 1

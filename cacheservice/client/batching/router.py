@@ -93,9 +93,10 @@ class Router(Dispatcher):
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
         self.abandoned = AbandonedWrites(self._send_revocation)
-        self._last_non_idempotent: Batch | None = None
-        self._inherited: Batch | None = None
-        """The previous router's `_last_non_idempotent`."""
+        self._cut_off: list[Batch] = []
+        """The writes that `abandon_all` has found, whose callers may lack their results."""
+        self._inherited: list[Batch] = []
+        """The previous router's `_cut_off`."""
         self._checking: asyncio.TimerHandle | None = None
         self._skipped_check = False
         self._is_closed = False
@@ -284,8 +285,6 @@ class Router(Dispatcher):
         if batch.is_in_doubt and not deduplicates:
             batch.fail(Unavailable("the next node is too old to recognize a retry"))
             return None
-        if not batch.idempotent:
-            self._last_non_idempotent = batch
         dropped = set(batch.cancelled_rows())
         blocked: set[str] = set()
         if not batch.request_id:  # A retry has waited before its first attempt.
@@ -334,7 +333,10 @@ class Router(Dispatcher):
     def abandon_all(self) -> None:
         """Records the writes in flight for `take_over`, because the event loop is about to be discarded."""
         for stream in (*self._streams.values(), *self._leaving):
+            if stream.last_non_idempotent is not None:
+                self._cut_off.append(stream.last_non_idempotent)
             for batch in stream.writes_in_flight():
+                self._cut_off.append(batch)
                 if batch.is_deduplicated:
                     self.abandoned.add_batch(batch)
 
@@ -342,23 +344,18 @@ class Router(Dispatcher):
         """Orders later writes after the abandoned ones of a closed router, whose loop had the same clock."""
         self.abandoned.take_over(previous.abandoned)
         self.abandoned.expire(self._loop.time())
-        self._inherited = previous._last_non_idempotent
+        self._inherited = previous._cut_off
 
-    def retry_last(self, operation: pb.KeyOperation, since: float) -> asyncio.Future[Any] | None:
-        """Asks for the result of the previous router's last non-idempotent write, with its request id.
+    def retry_cut_off(self, caller: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+        """Retries the previous router's write that `caller` waited for, with its request id.
 
-        Returns None unless that write is `operation`, and was first sent no earlier than `since`.
+        Returns a future for the result, or None if the write is not known to have been sent.
         """
-        sent = self._inherited
-        if (
-            not isinstance(sent, OperationBatch)
-            or sent.first_sent_at < since
-            or operation not in sent.operations
-        ):
+        sent = next((each for each in self._inherited if caller in each.receiver.awaited()), None)
+        if sent is None:
             return None
-        self._inherited = None
         future = self._new_future()
-        batch = sent.select([sent.operations.index(operation)])
+        batch = sent.select([sent.receiver.awaited().index(caller)])
         batch.receiver, batch.maybe_executed = SingleKeyCallers([future]), True
         batch.deadline, batch.failover_at = self.deadlines()
         self.stream(batch.keys[0]).add(batch)
@@ -403,9 +400,10 @@ class Router(Dispatcher):
                 stream.reopen(batch)
             elif type(error) is DeadlineExceeded and batch.changed:
                 # The estimate of the node's clock may have been too low. This response has corrected it.
+                if batch.error is None:  # Further refusals wait for the next check.
+                    self._loop.call_later(_CLOCK_SECONDS, self._route_postponed)
                 batch.error = error
                 self._postponed.append(batch)
-                self._loop.call_later(_CLOCK_SECONDS, self._route_postponed)
             elif batch.is_retried_after(error):
                 self.fail_over(stream, batch, error)
             else:

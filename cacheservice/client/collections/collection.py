@@ -49,8 +49,6 @@ class Pop:
     """The pending response to the pop; None until the request is sent."""
     sequence: int = 0
     """Position among the pops that the client has sent."""
-    sent_at: float = 0.0
-    """The event loop's time at which the pop was begun."""
     excluded: frozenset[int] = frozenset()
     """Positions of the elements that are not pushed back if the pop is undone."""
 

@@ -177,7 +177,7 @@ class Pops:
         """Returns a future that ends with `response`. Cancelling it spares the pop, so that `undo` works."""
         loop = response.get_loop()
         self._sent += 1
-        pop.sequence, pop.sent_at, pop.response = self._sent, loop.time(), response
+        pop.sequence, pop.response = self._sent, response
         ended = loop.create_future()
         response.add_done_callback(lambda _: None if ended.done() else ended.set_result(None))
         return ended

@@ -363,6 +363,8 @@ class SingleFlight:
 
     def take_over(self, previous: SingleFlight) -> None:
         """Continues the loads that threads have begun with a client that is now closed."""
+        self._circuit, self._errors = previous._circuit, previous._errors
+        self._throttled_until = previous._throttled_until
         for load in list(previous.in_flight.values()):
             load.done, load.lost = asyncio.get_running_loop().create_future(), self._lost
             self.in_flight[load.key] = load

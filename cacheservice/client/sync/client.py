@@ -529,9 +529,10 @@ class SyncClient(Generic[Value]):
 
         It runs in an event loop that serves all callers: it must not block. If the process forks,
         the fork waits for it. With `is_repeatable` it is cancelled instead, and restarted after the fork: use
-        this for long, idempotent work.
+        this for long, idempotent work. Do not keep the Client: it is replaced after a fork, an interruption
+        or 10 idle seconds.
         """
-        result: T = self._run(partial(in_task, work), is_wait=is_repeatable)
+        result: T = self._run(partial(in_task, work), is_wait=bool(is_repeatable))
         return result
 
     async def acall(
@@ -540,7 +541,7 @@ class SyncClient(Generic[Value]):
         """Runs `work` with the underlying asyncio Client, like `call`, but is awaitable in any event loop."""
         work = partial(in_task, self._in_view(work) if self._parent else work)
         while True:
-            call = AwaitedCall(work, is_repeatable)
+            call = AwaitedCall(work, bool(is_repeatable))
             self._driver.submit(call)
             await call.ended
             if call.error is None:

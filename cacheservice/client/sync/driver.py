@@ -10,7 +10,7 @@ from typing import Any
 
 from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
-from cacheservice.client.sync.loop import Work
+from cacheservice.client.sync.loop import Work, refuse_inside_work
 from cacheservice.client.sync.session import Call, Session, SessionEnded
 
 
@@ -36,7 +36,12 @@ class Driver:
             session = self.session
             if session is not None and session.is_led_by_this_thread():
                 return self._run_nested(session, work, is_wait)
-            if session is None or session.is_stopping or session.process != os.getpid():
+            if (
+                session is None
+                or session.is_stopping
+                or session.process != os.getpid()
+                or sys.is_finalizing()
+            ):
                 session = self._open()
             call = Call(work, is_wait)
             call.keys = keys
@@ -49,6 +54,7 @@ class Driver:
                 raise call.error
 
     def _run_nested(self, outer: Session, work: Work, is_wait: bool) -> Any:
+        refuse_inside_work()
         self._nested = self._nested or Driver(partial(self._new_client, near_cache=None))
         try:
             return self._nested.run(work, is_wait)

@@ -50,7 +50,7 @@ def refuse_if_finalizing() -> None:
 
 
 def refuse_eventlet() -> None:
-    """Raises RuntimeError if eventlet has replaced threads. It also removes poll(2)."""
+    """Raises RuntimeError after eventlet's monkey_patch(), which removes `select.poll`."""
     patcher = sys.modules.get("eventlet.patcher")
     if patcher is not None and patcher.is_monkey_patched("thread"):
         raise RuntimeError("a SyncClient cannot work after eventlet's monkey_patch(): use threads or gevent")
@@ -65,7 +65,7 @@ def warn_if_uwsgi_will_fork() -> None:
         return  # A spooler, or a single process without a master.
     if uwsgi.opt.get(_FORK_HOOKS, b"false") in (b"false", b"off", b"no", b"0"):
         warnings.warn(
-            "the cache is used before uWSGI forks its workers, which can then hang at their start: set the"
+            "the cache starts a thread before uWSGI forks its workers, which can then hang: set the"
             f" uWSGI option `{_FORK_HOOKS} = true` or `lazy-apps = true`, or do not use the cache at import",
             RuntimeWarning,
             stacklevel=1,  # Python then shows it once per process.

@@ -15,10 +15,11 @@ from typing import Any, cast
 
 from cacheservice.client.client import Client
 from cacheservice.client.sync.reactor import Reactor
-from cacheservice.interruptions import reraise_interruption
+from cacheservice.interruptions import is_in_signal_handler, reraise_interruption
 
 Work = Callable[[Client[Any]], Coroutine[Any, Any, Any]]
 
+_WORK = "cacheservice call"
 MAX_DISCARD_TURNS = 100
 READ_BYTES = 120 * 1024
 """Size of each socket read. Python allocates it every time, from 128 KiB on with extra system calls."""
@@ -125,7 +126,14 @@ class CallerLoop(asyncio.SelectorEventLoop):
 
 async def in_task(work: Work, client: Client[Any]) -> Any:
     """Runs `work` in a Task, which `asyncio.timeout` and the application's coroutines may need."""
-    return await asyncio.create_task(work(client))
+    return await asyncio.create_task(work(client), name=_WORK)
+
+
+def refuse_inside_work() -> None:
+    """Raises RuntimeError in a coroutine of `in_task`, where a blocking call would hold up all threads."""
+    task = asyncio._get_running_loop() and asyncio.current_task()
+    if task and task.get_name() == _WORK and not is_in_signal_handler():
+        raise RuntimeError("a SyncClient must not be used within one of its own calls")
 
 
 def steps_of(call: Any, client: Client[Any]) -> Generator[Any, None, None]:

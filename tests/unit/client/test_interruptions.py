@@ -6,9 +6,11 @@ import asyncio
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from pydantic import TypeAdapter
 
 from cacheservice import Client, SyncClient, TopicMessage
 from cacheservice.errors import DeadlineExceeded, InvalidArgument
@@ -133,3 +135,9 @@ async def test_an_interrupted_scan_goes_on(cache: Client) -> None:
             await anext(entries)
     first = await anext(entries)
     assert sorted([first.key, *[entry.key async for entry in scan]]) == ["a", "b", "c"]
+
+
+async def test_a_native_error_without_arguments_is_no_interruption(cache: Client) -> None:
+    codec: Any = SimpleNamespace(encode=bytes, decode=TypeAdapter(int).validator.validate_json)
+    await cache.set("a", b"text")
+    assert await cache.with_codec(codec).get("a") is None
