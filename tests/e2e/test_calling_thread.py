@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from cacheservice import JsonCodec, SyncClient
+from cacheservice.client.sync import forking
 from cacheservice.client.sync.driver import Encoded
 from cacheservice.client.sync.session import IDLE_SECONDS
 from cacheservice.errors import WrongKind
@@ -93,6 +94,17 @@ async def test_calls_inside_an_event_loop_and_inside_a_call(cache: SyncClient) -
     with pytest.raises(RuntimeError, match="within one of its own calls"):
         cache.call(nested)
     assert asyncio.current_task() is task
+
+
+def test_a_call_amid_a_call_does_not_wait_for_a_fork_that_waits_for_it(cache: SyncClient) -> None:
+    def tags() -> Iterator[str]:  # It runs inside the loop, as a finalizer may.
+        assert cache.get(KEYS[0]) == KEYS[0].encode()
+        yield "tag"
+
+    assert cache._driver.session is not None
+    cache._driver.session.reactor.polled_at += TIMEOUT  # Even on a slow machine, it does not count as idle.
+    with ThreadPoolExecutor(1) as pool, forking.gate:
+        assert pool.submit(cache.set, "lone:a", b"v", tags=tags()).result(TIMEOUT)
 
 
 def test_an_idle_client_reconnects_although_its_target_is_gone(own_cluster: ProcessCluster) -> None:

@@ -91,7 +91,7 @@ class Driver:
             if not previous.is_stopping and previous.process == os.getpid():
                 return previous
             previous.stop()
-        with forking.gate:
+        with forking.opening():
             if self.session is None or self.session is previous:
                 session = Session(self._new_client(), previous)
                 # In this order: a signal handler may fork the process between any two lines.

@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 import warnings
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 _FORK_HOOKS = "py-call-uwsgi-fork-hooks"
@@ -21,17 +22,26 @@ class Connected(Protocol):
         """Waits for calls in flight, then closes all connections."""
         ...
 
+    def is_led_by_this_thread(self) -> bool:
+        """Whether another thread's `stop` would wait for this one."""
+        ...
+
 
 gate = threading.RLock()
-"""Held while connections are opened or closed, and while the process forks.
+"""Held while connections are opened, and while the process forks.
 
 Reentrant, because a signal handler may fork the process while its thread opens or closes connections.
 """
 _connected: set[Connected] = set()
 
 
+def opening() -> AbstractContextManager[object]:
+    """Returns `gate`, except to a finalizer or signal handler amid a call, which its holder may wait for."""
+    return nullcontext() if any(each.is_led_by_this_thread() for each in list(_connected)) else gate
+
+
 def opened(connected: Connected) -> None:
-    """Registers a client whose connections must be closed before a fork. The caller must hold `gate`."""
+    """Registers a client whose connections must be closed before a fork. Call it within `opening`."""
     _connected.add(connected)
 
 
@@ -74,8 +84,11 @@ def warn_if_uwsgi_will_fork() -> None:
 
 def _close_all() -> None:
     """Closes the connections of all blocking clients in this process."""
-    for connected in list(_connected):
-        connected.stop()
+    stopped: set[Connected] = set()
+    while left := _connected - stopped:  # Calls in flight may open further ones.
+        stopped |= left
+        for connected in left:
+            connected.stop()
 
 
 def _before_fork() -> None:

@@ -45,7 +45,7 @@ _RETURNED: Final = object()
 
 
 class SessionEnded(Exception):
-    """The call has not begun, or was only waiting for others. It must be repeated in a new session."""
+    """The call has not begun, or was only reading or waiting. It must be repeated in a new session."""
 
 
 class Call:
@@ -397,7 +397,8 @@ class Session:
     def _finish(self, call: Call, error: BaseException | None) -> None:
         if self.is_stopping and isinstance(error, asyncio.CancelledError):
             reason = "another thread was interrupted while it served this call, which may have been executed"
-            error = SessionEnded() if call.is_wait or call.coroutine is None else OutcomeUnknown(reason)
+            may_repeat = call.is_wait or call.coroutine is None or call.keys is not None
+            error = SessionEnded() if may_repeat else OutcomeUnknown(reason)
         if not call.is_done:
             call.error = error
             call.is_done = True
