@@ -139,6 +139,7 @@ class Http2Protocol(asyncio.Protocol):
         self._on_close = on_close
         self._reason = "the connection was closed"
         self._is_closing = False
+        self._is_aborted = False
         self._has_received = False
         self._awaits_ping_ack = False
         self._is_suspect = False
@@ -256,7 +257,7 @@ class Http2Protocol(asyncio.Protocol):
             )
 
     def eof_received(self) -> None:
-        self.has_received_eof = True
+        """Does nothing: the transport closes itself. Under TLS, uvloop does not call it for a bare FIN."""
 
     def pause_writing(self) -> None:
         if self._transport is not None:
@@ -275,6 +276,7 @@ class Http2Protocol(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._writer.discard()
+        self.has_received_eof = error is None and not (self._is_closing or self._is_aborted)
         if error is not None:
             self._reason = str(error) or type(error).__name__
         if self._timer is not None:
@@ -346,6 +348,7 @@ class Http2Protocol(asyncio.Protocol):
         """Closes the socket at once."""
         if self._transport is not None:
             self._writer.uncork()
+            self._is_aborted = True
             self._transport.abort()
 
     def _fail(self, reason: str) -> None:
