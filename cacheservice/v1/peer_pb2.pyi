@@ -1168,6 +1168,9 @@ class ReadingRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
+    ABOVE_FIELD_NUMBER: _builtins.int
+    above: _builtins.int
+    """A version that all later writes of the receiver must exceed."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
@@ -1176,10 +1179,11 @@ class ReadingRequest(_message.Message):
         self,
         *,
         header: Global___PeerHeader | None = ...,
+        above: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

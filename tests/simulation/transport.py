@@ -114,8 +114,8 @@ class DirectTransport:
             ),
         )
 
-    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
-        return await self._ask(node_id, timeout_ms, lambda node: node.shard.next_version())
+    async def next_version(self, node_id: str, *, above: int = 0, timeout_ms: int) -> int:
+        return await self._ask(node_id, timeout_ms, lambda node: node.shard.version_above(above))
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
         self._record("invalidate", node_id, fences)

@@ -98,8 +98,8 @@ class Transport(Protocol):
         """
         ...
 
-    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
-        """Returns a version above all that the node has assigned or seen."""
+    async def next_version(self, node_id: str, *, above: int = 0, timeout_ms: int) -> int:
+        """Returns a version above all that the node has assigned or seen, after showing it `above`."""
         ...
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:

@@ -115,14 +115,21 @@ class Invalidations:
     async def _invalidate(
         self, kind: FenceKind, pattern: str, timeout_ms: int, deadline: int
     ) -> InvalidationResult:
-        others = list(self._processes())
         version_timeout_ms = min(self._version_timeout_ms, max(1, timeout_ms // 3))
-        versions = await asyncio.gather(
-            *(self._peer_version(node_id, version_timeout_ms) for node_id in others)
-        )
-        unreachable = [node_id for node_id, version in zip(others, versions, strict=True) if version is None]
-        await self._until_excluded(unreachable, deadline - timeout_ms // 10)
-        fence = Fence(kind, pattern, max([self._shard.next_version(), *filter(None, versions)]))
+        unreachable: list[str] = []
+
+        async def highest_version(above: int) -> int:
+            asked = [node_id for node_id in self._processes() if node_id not in unreachable]
+            versions = await asyncio.gather(
+                *(self._peer_version(each, above, version_timeout_ms) for each in asked)
+            )
+            unreachable.extend(each for each, version in zip(asked, versions, strict=True) if version is None)
+            await self._until_excluded(unreachable, deadline - timeout_ms // 10)
+            return self._shard.version_above(max(filter(None, versions), default=0))
+
+        fence = Fence(kind, pattern, await highest_version(0))
+        # All clocks must pass the fence before it exists. If it arrived late, it would remove later writes.
+        await highest_version(fence.version)
         if self._clock.now_ms() >= deadline:  # The fence may cover the caller's next writes.
             raise DeadlineExceeded("the deadline passed before the invalidation could be executed")
         covered = self._covered(fence)
@@ -229,9 +236,9 @@ class Invalidations:
         covered = {namespaces.of(prefix).guarantee} if ":" in prefix else namespaces.guarantees
         return self._ownership.configuration.placements.keys() & covered
 
-    async def _peer_version(self, node_id: str, timeout_ms: int) -> int | None:
+    async def _peer_version(self, node_id: str, above: int, timeout_ms: int) -> int | None:
         try:
-            return await self._transport.next_version(node_id, timeout_ms=timeout_ms)
+            return await self._transport.next_version(node_id, above=above, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
             self._agreement.suspect(node_id)

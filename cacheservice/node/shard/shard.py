@@ -845,6 +845,11 @@ class Shard:
         """Upper bound of the versions of all writes, deletions and invalidations that this node has seen."""
         return self._versions.latest
 
+    def version_above(self, version: int) -> int:
+        """Raises the version clock to another node's `version`, and returns `next_version`."""
+        self._versions.observe(version)
+        return self._versions.next()
+
     def next_version(self) -> int:
         """Returns a version above all that were assigned or seen here."""
         return self._versions.next()

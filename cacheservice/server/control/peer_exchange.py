@@ -238,7 +238,7 @@ class PeerExchange:
 
     def _reading(self, request: peer_pb2.ReadingRequest) -> peer_pb2.ReadingResponse:
         self.check(request.header)
-        return peer_pb2.ReadingResponse(version=self._node.shard.next_version())
+        return peer_pb2.ReadingResponse(version=self._node.shard.version_above(request.above))
 
     def _hints(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         hints = request.hints

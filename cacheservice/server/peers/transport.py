@@ -214,10 +214,10 @@ class GrpcTransport:
             node_id, PeerRequest("", list(changes), 0, timeout_ms, to_request, _no_rows)
         )
 
-    async def next_version(self, node_id: str, *, timeout_ms: int) -> int:
+    async def next_version(self, node_id: str, *, above: int = 0, timeout_ms: int) -> int:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
             return peer_pb2.PeerServiceExchangeRequest(
-                reading=peer_pb2.ReadingRequest(header=self._headers.to(node_id))
+                reading=peer_pb2.ReadingRequest(header=self._headers.to(node_id), above=above)
             )
 
         request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.reading.version])

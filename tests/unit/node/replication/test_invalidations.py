@@ -239,3 +239,17 @@ async def test_a_repeated_fence_is_confirmed_only_after_its_sweep(cluster: Clust
     await node.invalidations.apply([fence])
     assert not any(map(node.shard.holds, KEYS))
     await first
+
+
+async def test_a_late_fence_spares_later_writes_on_a_node_whose_clock_is_behind(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.clocks["n1"].skew_ms = 30_000
+    key, invalidations = key_owned_by("n2", "n3"), cluster.nodes["n1"].invalidations
+    with monkeypatch.context() as patch:
+        patch.setattr(invalidations, "_send", lambda *_: asyncio.sleep(0))
+        with pytest.raises(NotReady):
+            await invalidate(cluster, "n1", FenceKind.TAG, "t")
+        await cluster.write("n2", key, b"later", tags=("t",))
+    await cluster.until(lambda: not held(cluster))
+    assert await cluster.values("n2", [key]) == [b"later"]
