@@ -7,9 +7,6 @@ from typing import TypeVar
 
 _Result = TypeVar("_Result")
 
-MAINTENANCE = "cacheservice maintenance"
-"""Name of the tasks that only maintain connections. A SyncClient runs no thread for them between calls."""
-
 
 def shield_quietly(inner: asyncio.Future[_Result]) -> asyncio.Future[_Result]:
     """As `asyncio.shield`, but an exception of `inner` is dropped if the caller has stopped waiting.

@@ -6,7 +6,7 @@ import asyncio
 import builtins
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import starmap
@@ -50,7 +50,7 @@ from cacheservice.client.locks import DEFAULT_TTL_SECONDS, Lock
 from cacheservice.client.near_cache.reads import NearReads, read_collection
 from cacheservice.client.near_cache.store import NearCache, cached_prefixes
 from cacheservice.client.scan import Scan
-from cacheservice.client.telemetry import ClientTelemetry, Span
+from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.topics import Subscription, checked_timeout
 from cacheservice.client.values.arguments import (
     Duration,
@@ -79,8 +79,9 @@ from cacheservice.client.values.results import (
 )
 from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable, format_key
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -108,8 +109,7 @@ their own.
 """
 
 _MISSING = object()
-_NO_COPIES = Span()
-"""Does nothing, like `nullcontext`, but is compiled."""
+_NO_COPIES = nullcontext()
 _OPTIONS = (
     "_options",
     "_is_direct",
@@ -239,13 +239,6 @@ class Client(Generic[Value]):
         if self._has_telemetry:
             sdk.observe(self, Client._start_telemetry)
 
-    def _take_over(self, previous: Client[Any]) -> None:
-        """Continues with the members and the loads of a client whose event loop has ended."""
-        self.nodes.take_over(previous.nodes)
-        self._watch.cluster_id = previous._watch.cluster_id
-        self.loads.take_over(previous.loads)
-        self.collection_loads.take_over(previous.collection_loads)
-
     def _start_telemetry(self, instruments: Telemetry) -> None:
         """Starts recording spans and metrics. Called from any thread once an OpenTelemetry SDK is set up."""
         self._telemetry.enable(instruments)
@@ -296,6 +289,11 @@ class Client(Generic[Value]):
     def placement(self) -> Placement | None:
         """The ring and its members; None while they are unknown, and with proxy routing. Thread-safe."""
         return self._watch.placement if self._is_direct else None
+
+    @property
+    def allows_direct_reads(self) -> bool:
+        """Whether a DirectReader may bypass this client: it has no telemetry, near cache or replica reads."""
+        return not (self._telemetry.is_enabled or self._nearest or self._hedges or self._near is not None)
 
     @property
     def undecodable_values(self) -> int:
@@ -1095,6 +1093,8 @@ class Client(Generic[Value]):
         router = self._router()
         if key in self._pops.undoing:
             await self._pops.settle(key, self._timeout)
+        if pop.is_undone:
+            return None  # Its thread was interrupted before the request could be sent.
         with self._telemetry.span(name_of(pop.request)), self._writing((key,)):
             response = router.stream(key).execute(NonIdempotentBatch, key, operation_of(pop.request), 0)
             await self._pops.track(pop, response)
@@ -1102,11 +1102,6 @@ class Client(Generic[Value]):
 
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         self._loading()  # Binds the client to the running event loop.
-        if pop.response is not None and pop.was_cut_off(asyncio.get_running_loop()):
-            pop.response = self._router().retry_cut_off(pop.response)
-            if pop.response is None:
-                key = format_key(pop.request.key)
-                _log.warning("an interrupted pop of %s seems not to have been sent, and is not undone", key)
         self._pops.undo(pop)
         if wait:
             await self._pops.settle(pop.request.key)
@@ -1314,7 +1309,7 @@ class Client(Generic[Value]):
             if not kind.idempotent:
                 return await self.nodes.call_once(call.send, timeout, first)
             return await self._call(call.send, idempotent=True, first=first, extra_seconds=extra_seconds)
-        except BaseException as error:
+        except (asyncio.CancelledError, CacheServiceError) as error:
             is_settled = isinstance(error, CacheServiceError) and not (
                 call.is_retry or is_inconclusive(error)
             )
@@ -1345,9 +1340,9 @@ class Client(Generic[Value]):
         response.add_done_callback(consume_exception)
         try:
             return await asyncio.shield(response)
-        except BaseException:
+        except (asyncio.CancelledError, CallFailed):
             call = AbandonedCall(name, is_topic, expires_at, response)
-            if call.is_in_flight and not (self._is_closed or loop.is_closed()):
+            if call.is_in_flight and not self._is_closed:
                 self._router().abandon_call(call)
             raise
 
@@ -1432,15 +1427,11 @@ class Client(Generic[Value]):
             response = await self._execute(kind, key, operation, size, extra_seconds)
         return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)
 
-    def _writing(self, keys: Collection[str]) -> AbstractContextManager[object]:
+    def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
         return _NO_COPIES if self._near is None else self._near.copies.writing(keys)
 
-    def _invalidating(self) -> AbstractContextManager[object]:
+    def _invalidating(self) -> AbstractContextManager[None]:
         return _NO_COPIES if self._near is None else self._near.copies.invalidating()
-
-    async def _clear_near_cache(self) -> None:
-        with self._invalidating():
-            pass
 
     def _start_watching(self) -> None:
         sdk.detect()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import pickle
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from inspect import isawaitable
 from typing import Any, Final, Protocol
 
@@ -16,17 +16,10 @@ from django.core.cache.backends.base import (
 )
 from django.utils.module_loading import import_string
 
-from cacheservice import Client, SyncClient
+from cacheservice import Client
 from cacheservice.client.values.arguments import checked_seconds
 from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, set_or_delete, shorten
-from cacheservice.errors import (
-    CacheServiceError,
-    CounterOverflow,
-    FailedPrecondition,
-    InvalidArgument,
-    NotACounter,
-    format_key,
-)
+from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 
 _log = logging.getLogger(__name__)
@@ -35,7 +28,6 @@ _MISSING: Final = object()
 _NO_COUNTER: Final = b"="
 """Marker of a serialized value that would otherwise look like a counter. The serializer's bytes follow."""
 _COUNTER_BITS: Final = 64
-_COUNTER_ERRORS: Final = (NotACounter, CounterOverflow, InvalidArgument)
 _MOVE_ATTEMPTS: Final = 100
 """How often `incr_version` reads an entry that others keep changing."""
 
@@ -116,18 +108,9 @@ class CacheServiceCache(BaseCache):
     def set(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        stored, data, ttl = self._cache_key(key, version), self._serialize(value), self._ttl(timeout)
-
-        def work(cache: SyncClient) -> object:
-            if not ttl:
-                return cache.delete(stored)
-            try:
-                return cache.set(stored, data, ttl)
-            except REFUSED:
-                cache.delete(stored)
-                raise
-
-        self._shared.run(work, None)
+        self._shared.call(
+            _set(self._cache_key(key, version), self._serialize(value), self._ttl(timeout)), None
+        )
 
     async def aset(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -138,10 +121,8 @@ class CacheServiceCache(BaseCache):
     def add(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        stored, data, ttl = self._cache_key(key, version), self._serialize(value), self._ttl(timeout)
-        if not ttl:
-            return self._shared.run(lambda cache: cache.get(stored) is None, False)
-        return self._shared.run(lambda cache: cache.set(stored, data, ttl, if_absent=True).stored, False)
+        work = _add(self._cache_key(key, version), self._serialize(value), self._ttl(timeout))
+        return self._shared.call(work, False)
 
     async def aadd(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -164,7 +145,7 @@ class CacheServiceCache(BaseCache):
         return [] if await self._shared.acall(_set_many(values, self._ttl(timeout)), False) else list(data)
 
     def touch(self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return self._shared.run(_touch(self._cache_key(key, version), self._ttl(timeout)), False)
+        return self._shared.call(_touch(self._cache_key(key, version), self._ttl(timeout)), False)
 
     async def atouch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -173,7 +154,7 @@ class CacheServiceCache(BaseCache):
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         stored = self._cache_key(key, version)
-        return self._shared.run(lambda cache: cache.delete(stored), False)
+        return self._shared.call(lambda cache: cache.delete(stored), False)
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
         stored = self._cache_key(key, version)
@@ -181,7 +162,7 @@ class CacheServiceCache(BaseCache):
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         names = [self._cache_key(key, version) for key in keys]
-        self._shared.run(lambda cache: cache.delete_many(names), 0)
+        self._shared.call(lambda cache: cache.delete_many(names), 0)
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         names = [self._cache_key(key, version) for key in keys]
@@ -189,15 +170,7 @@ class CacheServiceCache(BaseCache):
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Adds `delta` atomically. Raises ValueError if the key is missing or the cache is unreachable."""
-        stored = self._cache_key(key, version)
-
-        def work(cache: SyncClient) -> int | None:
-            try:
-                return cache.incr(stored, delta, if_present=True)
-            except _COUNTER_ERRORS as error:
-                raise _builtin_error(error) from error
-
-        return _require_found(key, self._shared.run(work, None))
+        return _require_found(key, self._shared.call(_incr(self._cache_key(key, version), delta), None))
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Adds `delta` atomically. Raises ValueError if the key is missing or the cache is unreachable."""
@@ -398,7 +371,7 @@ def _move(source: str, target: str) -> Work[bool]:
     return work
 
 
-def _touch(key: str, ttl: float) -> Callable[[Client | SyncClient], Any]:
+def _touch(key: str, ttl: float) -> Work[bool]:
     return lambda cache: cache.touch(key, ttl) if ttl else cache.delete(key)
 
 
@@ -408,17 +381,12 @@ def _incr(key: str, delta: int) -> Work[int | None]:
     async def work(cache: Client) -> int | None:
         try:
             return await cache.incr(key, delta, if_present=True)
-        except _COUNTER_ERRORS as error:
-            raise _builtin_error(error) from error
+        except NotACounter as error:
+            raise TypeError("only an int of at most 64 bits can be incremented") from error
+        except (CounterOverflow, InvalidArgument) as error:
+            raise OverflowError(error.message) from error
 
     return work
-
-
-def _builtin_error(error: CacheServiceError) -> Exception:
-    """Converts one of _COUNTER_ERRORS, which must reach the application even without `raise_errors`."""
-    if isinstance(error, NotACounter):
-        return TypeError("only an int of at most 64 bits can be incremented")
-    return OverflowError(error.message)
 
 
 def _require_found(key: Any, value: int | None) -> int:

@@ -85,13 +85,6 @@ class SharedClient:
     def get_many(self, keys: Sequence[str]) -> dict[str, bytes]:
         return self._guarded(self.client.get_many, keys, {})
 
-    def run(self, work: Callable[[SyncClient], T], fallback: T) -> T:
-        """Runs `work` with the blocking client. Returns `fallback` if the cache fails.
-
-        This is cheaper than `call`, which needs an asyncio task.
-        """
-        return self._guarded(work, self.client, fallback)
-
     def call(self, work: Work[T], fallback: T) -> T:
         """Runs `work` with the asyncio client. Returns `fallback` if the cache fails."""
         return self._guarded(self.client.call, work, fallback)

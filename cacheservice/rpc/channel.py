@@ -12,6 +12,7 @@ from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from cacheservice.certificates import Certificates
+from cacheservice.rpc.http2.blocking import BlockingCall
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel, Connector
 from cacheservice.rpc.http2.headers import encode_headers
@@ -21,6 +22,7 @@ from cacheservice.rpc.http2.protocol import PROBE_SECONDS
 __all__ = [
     "CONNECT_SECONDS",
     "PROBE_SECONDS",
+    "BlockingCall",
     "CallFailed",
     "Channel",
     "ClientCall",

@@ -45,10 +45,8 @@ class ServerClock:
     def observe(self, reading_ms: int) -> None:
         """Updates the estimate with a time that the server has just reported. Ignores 0, for no report."""
         if reading_ms and reading_ms > self._at_least(self._loop.time() * 1_000) + _MIN_GAIN_MS:
-            if isinstance(self._loop, asyncio.BaseEventLoop):
-                self._record(reading_ms)
-            else:  # uvloop caches its time, which may be from before the reading. It is current in a timer.
-                self._loop.call_later(0.001, self._record, reading_ms)
+            # uvloop caches its time, which may be from before the reading. It is current in a timer.
+            self._loop.call_later(0.001, self._record, reading_ms)
 
     def _record(self, reading_ms: int) -> None:
         now_ms = self._loop.time() * 1_000

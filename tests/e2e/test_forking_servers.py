@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 from types import SimpleNamespace
@@ -34,12 +33,9 @@ cache.cached("threads:{number}")(lambda number: b"v")
 assert threading.active_count() == 1
 assert sys.platform != "linux" or len(os.listdir("/proc/self/task")) == 1
 
-django.set("threads", 1)
-assert threading.active_count() == 1
-region.get_or_create("threads", lambda: 1)
-for thread in threading.enumerate()[1:]:
-    thread.join()  # The one for the lease ends with its load.
 cache.get_or_load("threads:a", lambda _: b"v", ttl=60)
+django.set("threads", 1)
+region.get_or_create("threads", lambda: 1)
 with cache.write_behind(lambda _: None, ttl=60) as behind:
     behind.set("threads:b", b"v")
 assert threading.active_count() > 1
@@ -67,7 +63,7 @@ atexit.register(may_save.set)
 """
 
 
-def test_threads_begin_only_if_needed_and_end_before_a_fork(shared_cluster: ProcessCluster) -> None:
+def test_threads_begin_with_the_first_call_and_end_before_a_fork(shared_cluster: ProcessCluster) -> None:
     pytest.importorskip("django")
     pytest.importorskip("dogpile.cache")
     ended = run(THREADS_AT_A_FORK, *shared_cluster.addresses)
@@ -99,7 +95,6 @@ def test_a_thread_in_the_master_of_uwsgi_gets_a_warning(
     uwsgi = SimpleNamespace(worker_id=lambda: worker, mule_id=int, masterpid=os.getpid, opt=options)
     monkeypatch.setitem(sys.modules, "uwsgi", uwsgi)
     with SyncClient("127.0.0.1:1") as cache:
-        cache.delete_many([])
         assert not recwarn
-        asyncio.run(cache.acall(lambda client: client.delete_many([])))
+        cache.call(lambda client: client.delete_many([]))
     assert any("py-call-uwsgi-fork-hooks" in str(each.message) for each in recwarn) == is_unsafe

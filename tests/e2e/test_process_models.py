@@ -30,7 +30,7 @@ def never(key):
 def load(key):
     for other in others:
         other.start()
-    while sum(call.is_wait for call in list(cache._driver.session._calls)) < 3:
+    while len(cache._background._waits) < 3:
         pass
     child = os.fork()
     if not child:
@@ -78,7 +78,8 @@ from cacheservice import SyncClient
 signal.alarm(180)
 cache = SyncClient(sys.argv[1:], timeout=5)
 cache.set("fork:behind", b"v", ttl=600)
-assert cache.get("fork:behind") == b"v"
+for _ in range(20):  # Then it reads on connections of its own.
+    assert cache.get("fork:behind") == b"v"
 for _ in range(3):
     child = ctypes.PyDLL(None).fork()  # As uWSGI does: none of the hooks of os.fork is called.
     if not child:
@@ -114,29 +115,29 @@ AT_ANY_LINE = """
 import os, signal, sys
 from contextlib import suppress
 from cacheservice import SyncClient
-from cacheservice.client.sync import client, driver, forking, session
+from cacheservice.client.sync import background, client, forking
 
 signal.alarm(180)
 cache = SyncClient(sys.argv[1:], timeout=5)
 cache.set("any:line", b"v", ttl=600)
-FILES = {module.__file__ for module in (client, driver, forking, session)}
-seen = set()
-is_interrupted = True
+FILES = {module.__file__ for module in (background, client, forking)}
+line = left = 0
 
 def trace(frame, event, _):
-    # As a signal handler or a finalizer could, it interrupts the program before a line, once for each.
-    global is_interrupted
+    # As a signal handler or a finalizer could, it interrupts the program before the given line.
+    global left
     if frame.f_code.co_filename not in FILES:
         return None
-    if event == "line" and (frame.f_code, frame.f_lineno) not in seen:
-        seen.add((frame.f_code, frame.f_lineno))
-        is_interrupted = True
-        sys.settrace(None)
-        interrupt()
+    if event == "line":
+        left -= 1
+        if left == 0:
+            sys.settrace(None)
+            interrupt()
     return trace
 
-while is_interrupted:
-    is_interrupted = False
+while left <= 0:
+    line += 1
+    left = line
     sys.settrace(trace)
     with suppress(KeyboardInterrupt):
         cache.set("any:line", b"v", ttl=600)

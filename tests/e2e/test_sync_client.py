@@ -22,7 +22,6 @@ from cacheservice.client import Outcome
 from cacheservice.client.sync import forking
 from cacheservice.errors import InvalidArgument, NotACounter, Unavailable
 from cacheservice.testing import ProcessCluster, wait_until
-from tests.unit.client.conftest import inner_client, waiting_calls
 
 
 @pytest.fixture
@@ -203,6 +202,7 @@ def test_iterables_are_read_in_the_callers_thread(cache: SyncClient) -> None:
 
 
 def test_eventlet_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where its monkey_patch() has replaced threads, the background thread would never run."""
     patcher = SimpleNamespace(is_monkey_patched=lambda module: module == "thread")
     monkeypatch.setitem(sys.modules, "eventlet.patcher", patcher)
     with SyncClient("127.0.0.1:1") as cache, pytest.raises(RuntimeError, match="eventlet"):
@@ -222,7 +222,7 @@ def test_next_of_nothing_hangs_nobody(cache: SyncClient) -> None:
 
     def load(_: str) -> bytes:
         begun.set()
-        wait_until(lambda: waiting_calls(cache) > 0, "another caller to wait")
+        wait_until(lambda: bool(cache._background and cache._background._waits), "another caller to wait")
         return next(iter([]))
 
     with ThreadPoolExecutor(2) as pool:
@@ -267,7 +267,7 @@ def test_a_copy_connects_by_itself(cache: SyncClient, shared_cluster: ProcessClu
     for copied in (pickle.loads(pickle.dumps(cache)), deepcopy(cache)):
         with copied as other:
             assert other.get("sync:copy") == b"1"
-            assert other._driver.session is not cache._driver.session
+            assert other._background is not cache._background
 
     async def read(other: Client) -> bytes | None:
         async with other:
@@ -295,9 +295,9 @@ def test_nothing_is_left_of_a_client_that_is_opened_and_closed_again(cache: Sync
     for _ in range(3):
         with cache:
             cache.get("sync:a")
-            kept.append(ref(inner_client(cache)))
+            kept.append(ref(cache._background))
     gc.collect()
-    assert [client() for client in kept[:2]] == [None, None]
+    assert [background() for background in kept[:2]] == [None, None]
 
 
 def test_a_client_that_is_dropped_ends_its_thread(shared_cluster: ProcessCluster) -> None:

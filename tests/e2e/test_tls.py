@@ -23,7 +23,7 @@ from cacheservice.errors import Unavailable
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from tests.certificates import NAME, Authority, flags_of
 from tests.e2e.processes import patient_cluster
-from tests.e2e.test_sync_client import client_threads
+from tests.e2e.test_direct_reads import TIMEOUT, connected, direct_reader
 
 CLIENT = "client.test"
 
@@ -64,13 +64,13 @@ def test_entries_are_kept_on_two_nodes(cluster: ProcessCluster, tls: Tls, routin
     assert served_by == {"n1", "n2", "n3"}
 
 
-def test_a_sync_client_works_in_the_calling_thread(cluster: ProcessCluster, tls: Tls) -> None:
-    values = {f"calling:{number}": str(number).encode() for number in range(50)}
-    before = client_threads()
-    with SyncClient(cluster.addresses, tls=tls, timeout=30) as cache:
+def test_a_thread_that_is_alone_reads_by_itself(cluster: ProcessCluster, tls: Tls) -> None:
+    values = {f"direct_reader:{number}": str(number).encode() for number in range(50)}
+    with SyncClient(cluster.addresses, tls=tls, timeout=TIMEOUT) as cache:
         cache.set_many(values)
+        connected(cache)
         assert cache.get_many(values) == values
-        assert client_threads() <= before
+        assert len(direct_reader(cache)._calls) == 3
 
 
 def replicas(cache: SyncClient, prefix: str) -> set[int]:

@@ -15,10 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 HOT_PATH = (
     "client/batching",
     "client/cluster",
-    "client/sync/driver.py",
-    "client/sync/inline_reads.py",
-    "client/sync/reactor.py",
-    "client/sync/session.py",
+    "client/sync/direct_reads.py",
     "client/telemetry.py",
     "client/values/keys.py",
     "clock.py",

@@ -31,11 +31,6 @@ class _Write:
     error: BaseException | None = None
     """Why the last revocation failed."""
 
-    @property
-    def has_succeeded(self) -> bool:
-        caller = self.caller
-        return caller is not None and caller.done() and not caller.cancelled() and caller.exception() is None
-
 
 @dataclass(frozen=True, slots=True)
 class AbandonedCall:
@@ -56,7 +51,7 @@ class AbandonedCall:
         if not self.response.done() or self.response.cancelled():
             return True
         if not isinstance(failure := self.response.exception(), CallFailed):
-            return failure is not None
+            return False
         error, maybe_executed = error_of(failure)
         return maybe_executed and type(error) in (*NO_RESPONSE, OutcomeUnknown)
 
@@ -88,14 +83,6 @@ class AbandonedWrites:
         ):
             self.add(key, batch.request_id + offset, batch.failover_at, caller)
 
-    def take_over(self, previous: AbandonedWrites) -> None:
-        """Adds the writes and calls of a closed client, whose callers have all given up."""
-        self.calls += previous.calls
-        for key, writes in previous.by_key.items():
-            for request_id, write in writes.items():
-                if not write.has_succeeded:
-                    self.add(key, request_id, write.expires_at)
-
     def expire(self, now: float) -> None:
         self.calls = [call for call in self.calls if call.expires_at > now and call.is_in_flight]
         for key, writes in list(self.by_key.items()):
@@ -115,7 +102,7 @@ class AbandonedWrites:
         for request_id, write in list(self.by_key.get(key, {}).items()):
             if write.caller is not None and not write.caller.done():
                 continue
-            if write.has_succeeded:
+            if write.caller is not None and not write.caller.cancelled() and write.caller.exception() is None:
                 self._remove(key, request_id)
                 continue
             if write.error is not None:

@@ -32,13 +32,10 @@ from cacheservice.client.batching.reconnect import keep_open
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InternalError, Unavailable
-from cacheservice.futures import MAINTENANCE
-from cacheservice.interruptions import reraise_interruption
 from cacheservice.limits import SLOW_SECONDS
 from cacheservice.otel import TracedFuture
 from cacheservice.rpc.channel import ClientCall
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import tag, varint, with_column
 
 _log = logging.getLogger(__name__)
 
@@ -59,10 +56,6 @@ MAX_ABANDONED: Final = 1_000
 
 Beyond it, such leases are left to expire.
 """
-
-_BATCH_ID: Final[bytes] = bytes([pb.ExchangeRequest.BATCH_ID_FIELD_NUMBER << 3])
-_GET: Final[bytes] = tag(pb.ExchangeRequest.GET_FIELD_NUMBER)
-_KEYS: Final[bytes] = tag(pb.GetColumns.KEYS_FIELD_NUMBER)
 
 
 class Dispatcher(ABC):
@@ -138,11 +131,6 @@ class NodeStream:
         """Number of batches in flight, by `Batch.slot`."""
         self._keys = {False: 0, True: 0}
         self._last_id = 0
-        self.last_non_idempotent: Batch | None = None
-        """The last such batch that was sent. An interruption may keep its results from their callers."""
-        self.inline_id = 0
-        """Batch id of the inline read that awaits its response; 0 if there is none."""
-        self.inline_response: Any = None
         self._has_received = False
         """Whether the node has responded since the stream was opened."""
         self._has_just_received = False
@@ -160,7 +148,7 @@ class NodeStream:
         self._waker: asyncio.Future[None] | None = None
         """Resolved to cut the reconnect backoff short."""
         self._close_reason = "the client was closed"
-        self._task = asyncio.create_task(keep_open(self, stubs), name=MAINTENANCE)
+        self._task = asyncio.create_task(keep_open(self, stubs))
         # Not in the task itself, because a task that is cancelled before its first step never runs.
         self._task.add_done_callback(self._closed)
 
@@ -188,17 +176,6 @@ class NodeStream:
             self.wake()
         return future
 
-    def send_inline(self, request: bytes, keys: list[str]) -> bool:
-        """Sends a serialized read, plus these keys, if the stream is idle. It is never retried."""
-        call = self._call
-        if call is None or self._is_ending or call.stream.is_blocked or not (self.is_usable and self.is_idle):
-            return False
-        self._last_id += 1
-        self.inline_id, self.inline_response = self._last_id, None
-        request += _BATCH_ID + varint(self._last_id)
-        call.stream.send(with_column(request, _GET, b"", _KEYS, [key.encode() for key in keys]))
-        return True
-
     def read_hot(self, key: str) -> asyncio.Future[bytes | None]:
         """Queues a read that any owner of the key may serve."""
         future = self._pending.read_hot(key)
@@ -223,14 +200,12 @@ class NodeStream:
         batches = (batch for batch in self._in_flight.values() if not batch.is_multi_key)
         return self._pending.pending_write_keys().union(*(batch.changed for batch in batches))
 
-    def writes_in_flight(self) -> list[Batch]:
-        return [batch for batch in self._in_flight.values() if batch.changed]
-
     def cancelled_write_keys(self) -> list[str]:
         """Returns the keys of the writes in flight whose callers have been cancelled."""
         if not self._in_flight:
             return []
-        return [batch.keys[row] for batch in self.writes_in_flight() for row in batch.cancelled_rows()]
+        batches = self._in_flight.values()
+        return [batch.keys[row] for batch in batches if batch.changed for row in batch.cancelled_rows()]
 
     def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> asyncio.Future[Any]:
         future = self._pending.write(key, value, ttl_ms, stale_ms)
@@ -335,7 +310,7 @@ class NodeStream:
 
     def ended(self) -> bool:
         """Called when the stream has ended; returns whether the node had responded on it."""
-        self._call, self.inline_id = None, 0
+        self._call = None
         self._dictionaries = ReceivedDictionaries()
         self._may_send = False
         had_responses, self._has_received = self._has_received, False
@@ -348,17 +323,16 @@ class NodeStream:
         """
         self.is_usable = self.is_avoided = False
         sent, waiting = list(self._in_flight.values()), self._pending.take_all()
+        self._in_flight.clear()
         self._abandoned.clear()
         self._keys = {False: 0, True: 0}
         for batch in sent:
             self._dispatcher.fail_over(self, batch, error, maybe_executed=maybe_executed)
-        self._in_flight.clear()  # Only now: after an interruption, each write must be on record somewhere.
         for batch in waiting:
             self._dispatcher.fail_over(self, batch, error)
 
     def _closed(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
-            reraise_interruption(task.exception())
             _log.error(
                 "bug in the client; %s will not be used again", self.address, exc_info=task.exception()
             )
@@ -382,6 +356,7 @@ class NodeStream:
         if self._waker is not None and not self._waker.done():
             self._waker.set_result(None)
         elif self._has_one_caller:
+            # The last response woke no other caller, so a second iteration would add nothing to the batch.
             self._has_one_caller = False
             self._loop.call_soon(self._send)
         elif self._call is not None:
@@ -421,13 +396,13 @@ class NodeStream:
             if wanted:
                 call.stream.send(self._request(wanted, call).SerializeToString())
             if len(self._in_flight) == 1 and self._pending.is_empty:
+                # Another `_send` would find nothing to do. The next operation schedules one.
                 self._may_send = True
             elif self._pending.is_single_node:
                 self._loop.call_soon(self._send)
             else:
                 self.wake()
-        except Exception as error:
-            reraise_interruption(error)
+        except Exception:
             _log.exception("bug in the client; reopening the stream to %s", self.address)
             call.cancel()
 
@@ -454,8 +429,6 @@ class NodeStream:
             self._last_id += 1
             batch.mark_sent(self._loop.time(), self.address, deduplicates=call.has_clock)
             self._in_flight[self._last_id] = batch
-            if not batch.idempotent:
-                self.last_non_idempotent = batch
             self._busy[batch.slot] += 1
             self._keys[batch.is_multi_key] += len(batch.keys)
         first = self._last_id - len(batches) + 1
@@ -478,11 +451,6 @@ class NodeStream:
         self.is_usable, self._has_received = not self.is_avoided, True
         if self._call is not None:
             self._call.clock.observe(response.clock_ms)
-        if batch_id and batch_id == self.inline_id:
-            if response.get.compressed:
-                self._dictionaries.decompress(response.get)
-            self.inline_id, self.inline_response = 0, response
-            return
         if batch_id in self._in_flight:
             # While this reference exists, protobuf need not wrap the field again for each access.
             columns: Any = response.get if isinstance(self._in_flight[batch_id], ReadBatch) else None

@@ -46,8 +46,6 @@ MIN_PROBE_SECONDS = 0.5
 """Minimum timeout of the ping that checks a connection after a batch has timed out."""
 CHECK_SECONDS = 0.05
 """Interval at which batches are checked for having waited too long."""
-_CLOCK_SECONDS = 0.002
-"""Time within which a reading of a node's clock takes effect."""
 
 
 class Router(Dispatcher):
@@ -93,10 +91,6 @@ class Router(Dispatcher):
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
         self.abandoned = AbandonedWrites(self._send_revocation)
-        self._cut_off: list[Batch] = []
-        """The writes that `abandon_all` has found, whose callers may lack their results."""
-        self._inherited: list[Batch] = []
-        """The previous router's `_cut_off`."""
         self._checking: asyncio.TimerHandle | None = None
         self._skipped_check = False
         self._is_closed = False
@@ -256,7 +250,7 @@ class Router(Dispatcher):
             self._leaving.append(self._streams.pop(address))
         self._close_departed()
         if self._leaving:
-            self.schedule_check()
+            self._schedule_check()
 
     def _close_departed(self) -> None:
         """Closes the streams to dead nodes, and the idle streams to nodes that have left.
@@ -305,7 +299,7 @@ class Router(Dispatcher):
         rows = [row for row in range(len(batch.keys)) if row not in dropped]
         if waiting := [row for row in rows if batch.keys[row] in blocked]:
             self._postponed.append(batch.select(waiting))
-            self.schedule_check()
+            self._schedule_check()
         ready = [row for row in rows if batch.keys[row] not in blocked]
         return batch.select(ready) if ready else None
 
@@ -321,45 +315,14 @@ class Router(Dispatcher):
 
     def abandon(self, key: str, request_id: int, expires_at: float) -> None:
         """Records a unary write that may be executed until `expires_at`, although its caller has given up."""
-        self.abandoned.add(key, request_id, expires_at)
-        if not (self._is_closed or self._loop.is_closed()):
-            self.schedule_check()
+        if not self._is_closed:
+            self.abandoned.add(key, request_id, expires_at)
+            self._schedule_check()
 
     def abandon_call(self, call: AbandonedCall) -> None:
         """Records an invalidation or a message that later writes or messages must wait for."""
         self.abandoned.calls.append(call)
-        self.schedule_check()
-
-    def abandon_all(self) -> None:
-        """Records the writes in flight for `take_over`, because the event loop is about to be discarded."""
-        for stream in (*self._streams.values(), *self._leaving):
-            if stream.last_non_idempotent is not None:
-                self._cut_off.append(stream.last_non_idempotent)
-            for batch in stream.writes_in_flight():
-                self._cut_off.append(batch)
-                if batch.is_deduplicated:
-                    self.abandoned.add_batch(batch)
-
-    def take_over(self, previous: Router) -> None:
-        """Orders later writes after the abandoned ones of a closed router, whose loop had the same clock."""
-        self.abandoned.take_over(previous.abandoned)
-        self.abandoned.expire(self._loop.time())
-        self._inherited = previous._cut_off
-
-    def retry_cut_off(self, caller: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
-        """Retries the previous router's write that `caller` waited for, with its request id.
-
-        Returns a future for the result, or None if the write is not known to have been sent.
-        """
-        sent = next((each for each in self._inherited if caller in each.receiver.awaited()), None)
-        if sent is None:
-            return None
-        future = self._new_future()
-        batch = sent.select([sent.receiver.awaited().index(caller)])
-        batch.receiver, batch.maybe_executed = SingleKeyCallers([future]), True
-        batch.deadline, batch.failover_at = self.deadlines()
-        self.stream(batch.keys[0]).add(batch)
-        return future
+        self._schedule_check()
 
     def _send_revocation(self, key: str, operation: pb.KeyOperation) -> asyncio.Future[Any]:
         future = self._new_future()
@@ -381,18 +344,10 @@ class Router(Dispatcher):
                 for stream, rows in self._by_stream(batch.keys).items():
                     stream.add(batch.select(rows))
 
-    @property
-    def knows_ring(self) -> bool:
-        return self._placement is not None
-
-    def check_ring(self, stream: NodeStream, response: pb.ExchangeResponse) -> None:
-        """Fetches the topology if the node has responded with another ring."""
+    def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
         placement = self._placement
         if placement is not None and response.ring_epoch != placement.epoch and stream not in self._leaving:
             self._watch.on_ring_mismatch(stream.address, response.ring_epoch)
-
-    def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
-        self.check_ring(stream, response)
         if response.HasField("refused"):
             error = from_status(response.refused)
             if isinstance(error, Unauthenticated) and not batch.rounds:
@@ -400,8 +355,6 @@ class Router(Dispatcher):
                 stream.reopen(batch)
             elif type(error) is DeadlineExceeded and batch.changed:
                 # The estimate of the node's clock may have been too low. This response has corrected it.
-                if batch.error is None:  # Further refusals wait for the next check.
-                    self._loop.call_later(_CLOCK_SECONDS, self._route_postponed)
                 batch.error = error
                 self._postponed.append(batch)
             elif batch.is_retried_after(error):
@@ -410,7 +363,7 @@ class Router(Dispatcher):
                 batch.fail(error)
             return
         if isinstance(batch, ReadBatch):
-            if response.get.hot_ms and self.knows_ring:
+            if response.get.hot_ms and placement is not None:
                 self._record_hot_keys(batch, response)
             if isinstance(batch, LeasedReadBatch) and response.errors:
                 self._release_failed_leases(batch, response)
@@ -487,7 +440,7 @@ class Router(Dispatcher):
             rest.error = self._nodes.with_connect_error(stream.address, error)
             if rest.is_in_doubt and not self._is_closed:
                 self._postponed.append(rest)
-                self.schedule_check()
+                self._schedule_check()
             else:
                 rest.fail(rest.error)
 
@@ -556,7 +509,7 @@ class Router(Dispatcher):
         return asyncio.gather(*closing, return_exceptions=True)
 
     def _caller(self, keys: Sequence[str]) -> MultiKeyCaller:
-        self.schedule_check()
+        self._schedule_check()
         return MultiKeyCaller(self._new_future(), len(keys))
 
     def _new_future(self) -> asyncio.Future[Any]:
@@ -594,12 +547,12 @@ class Router(Dispatcher):
 
         It fails over after half the remaining time if another node is left.
         """
-        self.schedule_check()
+        self._schedule_check()
         now = self._loop.time()
         others = len(self._nodes.addresses) - len(tried)
         return deadline, now + (deadline - now) / 2 if others > 1 else deadline
 
-    def schedule_check(self) -> None:
+    def _schedule_check(self) -> None:
         """Starts checking deadlines, which continues until no operation is waiting."""
         if self._checking is None:
             due = self._loop.time() + CHECK_SECONDS
@@ -619,7 +572,7 @@ class Router(Dispatcher):
         self._route_postponed()
         self._close_departed()
         if self.abandoned.by_key or self.abandoned.calls or not all(stream.is_idle for stream in streams):
-            self.schedule_check()
+            self._schedule_check()
 
 
 def _select_rows(column: list[Item], rows: Sequence[int]) -> list[Item]:

@@ -9,7 +9,6 @@ from cacheservice.compressed import (
     dictionary_number,
     has_zstandard,
 )
-from cacheservice.interruptions import reraise_interruption
 from cacheservice.limits import MAX_BATCH
 from cacheservice.rpc.channel import encode_headers
 from cacheservice.v1 import cache_pb2 as pb
@@ -35,7 +34,6 @@ class ReceivedDictionaries:
         try:
             self._decompressors[dictionary.number] = Decompressor(_checked_data(dictionary))
         except Exception as error:
-            reraise_interruption(error)
             raise ConnectionError(f"the node has sent an unusable dictionary: {error!r}") from error
 
     def decompress(self, columns: pb.GetResultColumns) -> None:
@@ -43,7 +41,6 @@ class ReceivedDictionaries:
         try:
             self._decompress(columns)
         except Exception as error:
-            reraise_interruption(error)
             raise ConnectionError(
                 f"the node has sent values that cannot be decompressed: {error!r}"
             ) from error

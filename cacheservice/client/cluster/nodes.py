@@ -22,7 +22,6 @@ from cacheservice.errors import (
     TooFewReplicas,
     Unavailable,
 )
-from cacheservice.futures import MAINTENANCE
 from cacheservice.otel import sdk
 from cacheservice.rpc.channel import CallFailed, ConnectFailed, encode_headers
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
@@ -82,8 +81,11 @@ class Nodes:
         self._closing: set[asyncio.Task[None]] = set()
         self._is_closed = False
 
-    def _headers_for(self, address: str) -> bytes:
+    def cluster_header(self) -> bytes:
         """Returns the header with the expected cluster id, so that nodes of other clusters refuse calls."""
+        return self._cluster_header
+
+    def _headers_for(self, address: str) -> bytes:
         return self._cluster_header if address in self._member_addresses else b""
 
     def set_members(self, members: Sequence[str], cluster_id: str = "") -> None:
@@ -98,16 +100,9 @@ class Nodes:
         self._penalized_until = {a: until for a, until in self._penalized_until.items() if a in wanted}
         for gone in [address for address in self._stubs if address not in wanted]:
             # Calls in flight get the time to finish: they all end within the timeout.
-            closing = asyncio.create_task(self._stubs.pop(gone).close(self._timeout), name=MAINTENANCE)
+            closing = asyncio.create_task(self._stubs.pop(gone).close(self._timeout))
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
-
-    def take_over(self, previous: Nodes) -> None:
-        """Adds the members that a closed client knew. They may have moved, so the targets come first."""
-        members = [address for address in previous.addresses if address not in self.targets]
-        self.addresses = [*self.targets, *members]
-        self._member_addresses, self._cluster_header = set(members), previous._cluster_header
-        self._penalized_until = dict.fromkeys(members, asyncio.get_running_loop().time() + PENALTY_SECONDS)
 
     async def call(
         self,

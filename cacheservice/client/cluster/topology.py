@@ -9,7 +9,6 @@ from typing import Any
 
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.futures import MAINTENANCE
 from cacheservice.otel import untraced_context
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1.cluster_pb2 import (
@@ -55,7 +54,7 @@ class TopologyWatch:
 
     def start(self) -> None:
         if self._watching is None and not self._is_closed:
-            self._watching = asyncio.create_task(self._watch(), name=MAINTENANCE)
+            self._watching = asyncio.create_task(self._watch())
 
     def on_ring_mismatch(self, address: str, epoch: int) -> None:
         """Fetches the topology from a node that has responded with a different ring epoch. Rate-limited."""
@@ -64,9 +63,7 @@ class TopologyWatch:
             return
         if now >= self._next_refresh_at and (self._refreshing is None or self._refreshing.done()):
             self._next_refresh_at = now + random.uniform(0.5, 1.5) * _REFRESH_SECONDS
-            self._refreshing = asyncio.create_task(
-                self._refresh(address, epoch), name=MAINTENANCE, context=untraced_context()
-            )
+            self._refreshing = asyncio.create_task(self._refresh(address, epoch), context=untraced_context())
 
     async def close(self) -> None:
         self._is_closed = True
@@ -83,8 +80,6 @@ class TopologyWatch:
             was_reachable, is_reachable = is_reachable, False
             addresses = list(self._addresses())
             random.shuffle(addresses)
-            if self.placement is None:
-                addresses.sort(key=lambda address: address not in self._targets)
             for address in addresses:
                 topologies: Any = self._node(address).cluster.WatchTopology(WatchTopologyRequest())
                 try:

@@ -24,7 +24,6 @@ from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.values import Values
 from cacheservice.errors import InvalidArgument, UndecodableValue, Unimplemented, format_key
-from cacheservice.interruptions import reraise_interruption
 from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
@@ -49,15 +48,9 @@ class Pop:
     """The pending response to the pop; None until the request is sent."""
     sequence: int = 0
     """Position among the pops that the client has sent."""
+    is_undone: bool = False
     excluded: frozenset[int] = frozenset()
     """Positions of the elements that are not pushed back if the pop is undone."""
-
-    def was_cut_off(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Whether the pop was begun in an earlier loop than this one, which ended before the response."""
-        response = self.response
-        if response is None or response.get_loop() is loop:
-            return False
-        return not response.done() or response.cancelled() or response.exception() is not None
 
 
 class CollectionCalls(Protocol[Value]):
@@ -150,7 +143,6 @@ class Members(Generic[Member]):
         try:
             return list(map(kind, texts))
         except Exception as error:
-            reraise_interruption(error)
             # The error names the invalid member.
             wrong = f"a member of {format_key(self._key)} is not {kind.__name__}: {error}"
             raise UndecodableValue(wrong, key=self._key) from error
@@ -161,8 +153,7 @@ Number = TypeVar("Number", int, float)
 _DONE = (pb.COLLECTION_OUTCOME_DONE, pb.COLLECTION_OUTCOME_ALREADY_DONE)
 
 
-# Results are not frozen: creating a frozen one would take a tenth of the client's time for a write.
-@dataclass(slots=True, unsafe_hash=True)
+@dataclass(frozen=True, slots=True)
 class CollectionWrite:
     """The result of a write to a collection. It is true if the write was applied."""
 
@@ -179,7 +170,7 @@ class CollectionWrite:
         return self.done
 
 
-@dataclass(slots=True, unsafe_hash=True)
+@dataclass(frozen=True, slots=True)
 class MembersWrite(CollectionWrite):
     """The result of adding or removing members or fields.
 
@@ -195,7 +186,7 @@ class MembersWrite(CollectionWrite):
     """Number of members or fields that were removed."""
 
 
-@dataclass(slots=True, unsafe_hash=True)
+@dataclass(frozen=True, slots=True)
 class Incremented(CollectionWrite, Generic[Number]):
     """The result of incrementing a score or a hash field."""
 
@@ -203,7 +194,7 @@ class Incremented(CollectionWrite, Generic[Number]):
     """The new value, or the unchanged one if the increment was not applied."""
 
 
-@dataclass(slots=True, unsafe_hash=True)
+@dataclass(frozen=True, slots=True)
 class Popped(CollectionWrite, Generic[Value]):
     """The result of popping from a list. It is true if any element was removed."""
 

@@ -175,15 +175,15 @@ class Pops:
 
     def track(self, pop: Pop, response: asyncio.Future[Any]) -> asyncio.Future[None]:
         """Returns a future that ends with `response`. Cancelling it spares the pop, so that `undo` works."""
-        loop = response.get_loop()
         self._sent += 1
         pop.sequence, pop.response = self._sent, response
-        ended = loop.create_future()
+        ended = response.get_loop().create_future()
         response.add_done_callback(lambda _: None if ended.done() else ended.set_result(None))
         return ended
 
     def undo(self, pop: Pop) -> None:
         """Pushes the pop's elements back onto their list, in the background."""
+        pop.is_undone = True
         if pop.response is None:
             return
         key = pop.request.key

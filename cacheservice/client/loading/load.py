@@ -43,9 +43,6 @@ class LoadResult(NamedTuple):
 
 OnLost = Callable[[str, bytes, "asyncio.Future[LoadResult]"], None]
 
-LOAD_OWNER: ContextVar[object] = ContextVar("cacheservice_load_owner", default=None)
-"""Identifies the blocking call that the loads begun in this context belong to."""
-
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class Load:
@@ -64,7 +61,6 @@ class Load:
     lost: OnLost
     """Called, in any thread, if this object is garbage collected before the load ended."""
     lease_seconds: float = 0
-    owner: object = field(default_factory=LOAD_OWNER.get)
     began: float = field(default_factory=time.perf_counter)
     renewed: float = field(default_factory=time.monotonic)
     awaits: list[str] = field(default_factory=list)

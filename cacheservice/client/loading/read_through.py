@@ -33,7 +33,6 @@ from cacheservice.client.values.values import Values
 from cacheservice.error_copies import copy_error
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable, format_key
 from cacheservice.futures import shield_quietly
-from cacheservice.interruptions import reraise_interruption
 
 _log = logging.getLogger(__name__)
 
@@ -164,9 +163,14 @@ class ReadThrough:
         Waits up to `wait` seconds for another loader.
         """
         with self._telemetry.load_span("get_or_load"):
-            plan = await self.begin_one(key)
-            if type(plan) is not LoadPlan:
-                return plan
+            acquired = await self._loads.acquire_one(key)
+            if isinstance(acquired, LeasedRead):
+                value = self._decode(key, acquired.value)
+                if value is not _UNDECODABLE:
+                    return value
+                plan = await self._replace_undecodable(LoadPlan({}, [], [], [], [], [key]))
+            else:
+                plan = await self._plan(acquired)
 
             async def load(_: list[str]) -> dict[str, Any]:
                 return {key: await self._call_loader(loader)}
@@ -223,18 +227,7 @@ class ReadThrough:
         )
 
     async def begin(self, keys: list[str]) -> LoadPlan:
-        """Reads the distinct keys, and takes the leases of those that this caller has to load."""
         return await self._plan(await self._loads.acquire(keys))
-
-    async def begin_one(self, key: str) -> Any:
-        """Like `begin` for one key, but returns its value instead of a LoadPlan if nothing is left to do."""
-        acquired = await self._loads.acquire_one(key)
-        if not isinstance(acquired, LeasedRead):
-            return await self._plan(acquired)
-        value = self._decode(key, acquired.value)
-        if value is not _UNDECODABLE:
-            return value
-        return await self._replace_undecodable(LoadPlan({}, [], [], [], [], [key]))
 
     async def _plan(self, acquired: Acquired) -> LoadPlan:
         plan = LoadPlan({}, [], [], [], [])
@@ -355,7 +348,6 @@ class ReadThrough:
             cached = [options.cache_if is None or options.cache_if(value) for value in found.values()]
             read = {key: self._decode_loaded(key, data) for key, data in zip(found, encoded, strict=True)}
         except Exception as error:
-            reraise_interruption(error)
             await self.abort(loads, error)
             raise
         await self._loads.finish(loads, encoded, options, cached)
@@ -388,11 +380,6 @@ class ReadThrough:
                 return None
         _log.warning("serving stale values, because loading %s failed: %r", _format_keys(loads), error)
         return kept.found
-
-    async def abort_owned(self, owner: object) -> None:
-        """Gives up the loads in flight that have this `Load.owner`."""
-        if loads := [load for load in self._loads.in_flight.values() if load.owner is owner]:
-            await self.abort(loads, None)
 
     async def begin_write(
         self, key: str, value: Any, remove: Callable[[str], Awaitable[object]]

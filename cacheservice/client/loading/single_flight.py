@@ -361,14 +361,13 @@ class SingleFlight:
             # Loads in threads continue, and must not keep the client's connections alive.
             load.lost = _forget
 
-    def take_over(self, previous: SingleFlight) -> None:
-        """Continues the loads that threads have begun with a client that is now closed."""
-        self._circuit, self._errors = previous._circuit, previous._errors
-        self._throttled_until = previous._throttled_until
-        for load in list(previous.in_flight.values()):
-            load.done, load.lost = asyncio.get_running_loop().create_future(), self._lost
+    def take_over(self, loads: Iterable[Load], loop: asyncio.AbstractEventLoop) -> None:
+        """Continues the loads of a closed client in this one, which runs on `loop`."""
+        for load in loads:
+            load.done, load.lost = loop.create_future(), self._lost
             self.in_flight[load.key] = load
-            self._start_renewing()
+        if self.in_flight:
+            loop.call_soon_threadsafe(self._start_renewing)
 
     def _begin(self, key: str, found: LeasedRead | None = None) -> Load:
         """Registers a load of the key in this process, under the lease in `found` if there is one."""
@@ -385,9 +384,6 @@ class SingleFlight:
     def _end(self, load: Load) -> None:
         if self.in_flight.get(load.key) is load:
             del self.in_flight[load.key]
-        if self._renewing is not None and not self.in_flight:
-            self._renewing.cancel()
-            self._renewing = None
 
     def _lost(self, key: str, token: bytes, done: asyncio.Future[LoadResult]) -> None:
         def abort() -> None:

@@ -1,1 +1,1 @@
-"""Blocking client, whose calling threads take turns to run an event loop."""
+"""Blocking client, which makes its calls on an event loop in a background thread."""

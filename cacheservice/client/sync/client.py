@@ -21,13 +21,15 @@ from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import CachingOptions
-from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, load_options
+from cacheservice.client.loading.read_through import ReadThrough, load_options
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
 from cacheservice.client.locks import DEFAULT_TTL_SECONDS
 from cacheservice.client.near_cache.store import NearCache, cached_prefixes
 from cacheservice.client.scan import SyncScan
+from cacheservice.client.sync import forking
 from cacheservice.client.sync import read_through as sync_read_through
+from cacheservice.client.sync.background import AwaitedCall, Background, Interrupted, ThreadCall
 from cacheservice.client.sync.collections import (
     BlockingCalls,
     SyncHash,
@@ -35,10 +37,7 @@ from cacheservice.client.sync.collections import (
     SyncUnsortedSet,
     SyncValueList,
 )
-from cacheservice.client.sync.driver import Driver, Encoded
 from cacheservice.client.sync.locks import SyncLock
-from cacheservice.client.sync.loop import in_task
-from cacheservice.client.sync.session import AwaitedCall, SessionEnded
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
 from cacheservice.client.telemetry import ClientTelemetry
@@ -73,8 +72,7 @@ class SyncClient(Generic[Value]):
             cache.set("user:1", b"Ada", ttl=60)
 
     Create one instance per process and share it among all threads: their operations are sent in common
-    batches. It connects at the first call, and works in the calling threads. A background thread exists only
-    while a near cache, a subscription, a running loader or `acall` needs one.
+    batches. It connects at the first call, and runs its connections in a background thread.
 
     Parent and child may both go on using it after os.fork. Before the fork it waits for calls in flight and
     closes its connections; each process then opens its own.
@@ -116,14 +114,13 @@ class SyncClient(Generic[Value]):
         )
         self._values = Values(codec, compress_above)
         self._parent: SyncClient[Any] | None = None
-        """The client of which this is a view. The reference keeps its connections open."""
+        """The client of which this is a view. The reference keeps its background thread alive."""
         self.target = self._new_client().nodes.targets[0]
         self._cached_prefixes = cached_prefixes(near_cache)
         self._unsaved: UnsavedValues[SyncWriteBehind] = UnsavedValues()
-        self._has_plain_reads = read_preference == "owner" and near_cache is None and not hedged_reads
-        self._driver = Driver(self._new_client)
-        self._finalizer = finalize(self, self._driver.close_soon)
-        self._finalizer.atexit = False
+        self._background: Background | None = None
+        self._finalizer: finalize[..., SyncClient[Value]] | None = None
+        """Ends the background thread if no caller refers to this client any more."""
         self._telemetry = ClientTelemetry(self.target)
         """Records calls that run a loader or writer in their own thread. The Client records the rest."""
         if telemetry:
@@ -153,7 +150,10 @@ class SyncClient(Generic[Value]):
                     queue.flush()
             except (DeadlineExceeded, WrongFunction) as error:
                 _log.error("closing a client with values that are not saved: %s", error)
-        self._driver.close()
+        with forking.gate:
+            background, self._background = self._background, None
+            if background is not None:
+                forking.close(background)
 
     def typed(self, type: TypeForm[T]) -> SyncClient[T]:  # noqa: A002
         """Returns a view of this client whose values have the given type; see `Client.typed`."""
@@ -171,7 +171,7 @@ class SyncClient(Generic[Value]):
         return view
 
     def _in_view(self, work: Callable[[Client[Value]], T]) -> Callable[[Client[Any]], T]:
-        """Wraps `work` so that it receives the session's Client with this view's codec."""
+        """Wraps `work` so that it receives the background thread's Client with this view's codec."""
         values = self._values
         return lambda cache: work(cache._view(values))
 
@@ -185,18 +185,13 @@ class SyncClient(Generic[Value]):
         self, key: str, default: Default | None = None, *, read_preference: ReadPreference | None = None
     ) -> Value | Default | None:
         """Returns the value, fresh or stale, or `default` if there is none."""
-        values = self._values
-        found = self._driver.run(
-            lambda cache: (cache._view(values) if self._parent else cache).get(
-                key, default, read_preference=read_preference
-            ),
-            False,
-            [checked_key(key)] if self._has_plain_reads and read_preference is None else None,
-        )
-        if type(found) is Encoded:
-            data = found.values.get(key)
-            return default if data is None else values.read(key, data, default)
-        return found  # type: ignore[no-any-return]
+        background = self._background
+        if background is not None and read_preference is None:
+            found = background.read([checked_key(key)])
+            if found is not None:
+                value: Any = found[0]
+                return default if value is None else self._values.read(key, value, default)
+        return self._run(lambda cache: cache.get(key, default, read_preference=read_preference))
 
     def lookup(self, key: str, *, read_preference: ReadPreference | None = None) -> Lookup[Value]:
         """Returns the value with its metadata, such as its version and its remaining time to live."""
@@ -221,12 +216,13 @@ class SyncClient(Generic[Value]):
     def get_many(self, keys: Iterable[str], **options: Any) -> Any:
         """Returns the values of the keys that have one. `Client.get_many` explains what happens on errors."""
         wanted = distinct(keys)
-        found = self._driver.run(
-            self._in_view(lambda cache: cache.get_many(wanted, **options)),
-            False,
-            [*map(checked_key, wanted)] if self._has_plain_reads and not options else None,
-        )
-        return self._values.read_many(found.values) if type(found) is Encoded else found
+        background = self._background
+        if background is not None and wanted and not options:
+            found = background.read(list(map(checked_key, wanted)))
+            if found is not None:
+                pairs = zip(wanted, found, strict=True)
+                return self._values.read_many({key: value for key, value in pairs if value is not None})
+        return self._run(lambda cache: cache.get_many(wanted, **options))
 
     def set(
         self,
@@ -413,19 +409,13 @@ class SyncClient(Generic[Value]):
             key = checked_key(key)
             for queue in self._unsaved.queues_with(key):
                 queue.flush()  # An older queued value must not reach the origin after this write.
-            with sync_read_through.OwnLoads(self._step):
-                load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache.delete))
-                is_written = False
-                try:
-                    call_sync(writer, key, value)
-                    is_written = True
-                    self._run(
-                        lambda cache: cache.read_through.end_write(load, key, value, options, cache.delete)
-                    )
-                except BaseException as error:
-                    if not (is_written and isinstance(error, CacheServiceError)):
-                        self._run(lambda cache: cache.read_through.abort_write(load, key, cache.delete))
-                    raise
+            load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache.delete))
+            try:
+                call_sync(writer, key, value)
+            except BaseException:
+                self._run(lambda cache: cache.read_through.abort_write(load, key, cache.delete))
+                raise
+            self._run(lambda cache: cache.read_through.end_write(load, key, value, options, cache.delete))
 
     def write_behind(
         self,
@@ -456,9 +446,8 @@ class SyncClient(Generic[Value]):
         self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
     ) -> int | None:
         """Adds `delta` to a counter and returns the result. See `Client.incr` for the options."""
-        total: int | None = self._run(
-            lambda cache: cache.incr(key, delta, initial=initial, ttl=ttl, if_present=if_present)  # type: ignore[call-overload]
-        )
+        options: dict[str, Any] = {"initial": initial, "ttl": ttl, "if_present": if_present}
+        total: int | None = self._run(lambda cache: cache.incr(key, delta, **options))
         return total
 
     def invalidate_tag(self, tag: str) -> Invalidated:
@@ -518,7 +507,7 @@ class SyncClient(Generic[Value]):
 
     def subscribe(self, topic: str, *, timeout: Duration = None) -> SyncSubscription[Value]:
         """Subscribes to a topic; see `Client.subscribe`. `close` ends an iteration in another thread."""
-        return SyncSubscription(self.call, topic, timeout)
+        return SyncSubscription(self._run, topic, timeout)
 
     def call(
         self, work: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_repeatable: bool = False
@@ -527,38 +516,30 @@ class SyncClient(Generic[Value]):
 
             cache.call(lambda client: client.get("user:1"))
 
-        It runs in an event loop that serves all callers: it must not block. If the process forks,
+        It runs in the background thread, which serves all callers: it must not block. If the process forks,
         the fork waits for it. With `is_repeatable` it is cancelled instead, and restarted after the fork: use
-        this for long, idempotent work. Do not keep the Client: it is replaced after a fork, an interruption
-        or 10 idle seconds.
+        this for long, idempotent work.
         """
-        result: T = self._run(partial(in_task, work), is_wait=bool(is_repeatable))
-        return result
+        return self._run(work, is_wait=is_repeatable)
 
     async def acall(
         self, work: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_repeatable: bool = False
     ) -> T:
         """Runs `work` with the underlying asyncio Client, like `call`, but is awaitable in any event loop."""
-        work = partial(in_task, self._in_view(work) if self._parent else work)
         while True:
-            call = AwaitedCall(work, bool(is_repeatable))
-            self._driver.submit(call)
-            await call.ended
-            if call.error is None:
-                result: T = call.result
-                return result
-            if not isinstance(call.error, SessionEnded):
-                raise call.error
+            call = AwaitedCall(work if self._parent is None else self._in_view(work), is_wait=is_repeatable)
+            self._begin(call)
+            try:
+                return await call.wait()
+            except Interrupted:
+                continue
 
     def _load_one(
         self, key: str, call: Callable[[], Any], options: CachingOptions, wait: float | None
     ) -> Any:
-        with self._telemetry.load_span("get_or_load"), sync_read_through.OwnLoads(self._step):
-            plan = self._run(lambda cache: cache.read_through.begin_one(key))
-            if type(plan) is not LoadPlan:
-                return plan
+        with self._telemetry.load_span("get_or_load"):
             load = partial(self._load_saved, lambda _: {key: self._call_loader(call)})
-            return sync_read_through.complete(self._step, plan, load, options, wait)[key]
+            return sync_read_through.get(self._step, [key], load, options, wait)[key]
 
     def _call_loader(self, loader: Callable[..., Any], *arguments: Any) -> Any:
         with self._telemetry.time_loader() as timer:
@@ -577,5 +558,33 @@ class SyncClient(Generic[Value]):
         return self._run(lambda cache: step(cache.read_through), is_wait=is_wait)
 
     def _run(self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
-        result: T = self._driver.run(self._in_view(start) if self._parent else start, is_wait)
-        return result
+        while True:
+            call = ThreadCall(start if self._parent is None else self._in_view(start), is_wait=is_wait)
+            self._begin(call)
+            try:
+                return call.result()
+            except Interrupted:
+                continue
+
+    def _begin(self, call: ThreadCall[Any]) -> None:
+        while True:
+            background = self._background
+            if background is None or background.is_stopped:
+                background = self._connect()
+            if background.begin(call):
+                return
+
+    def _connect(self) -> Background:
+        forking.refuse_if_finalizing()
+        with forking.gate:
+            background = self._background
+            if background is None or background.is_stopped:
+                background = Background(self._new_client(), background)
+                # In this order: a signal handler may fork the process between any two lines.
+                forking.opened(background)
+                self._background = background
+                if self._finalizer is not None:
+                    self._finalizer.detach()
+                self._finalizer = finalize(self._parent or self, background.stop_soon)
+                self._finalizer.atexit = False
+            return background

@@ -1,7 +1,7 @@
 """Blocking sorted sets, hashes, lists and sets.
 
 Each wraps its asyncio counterpart and runs it in the calling thread. Only calls to nodes go through the
-client's event loop.
+background event loop.
 """
 
 from __future__ import annotations

@@ -11,7 +11,6 @@ import os
 import sys
 import threading
 import warnings
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 _FORK_HOOKS = "py-call-uwsgi-fork-hooks"
@@ -22,31 +21,28 @@ class Connected(Protocol):
         """Waits for calls in flight, then closes all connections."""
         ...
 
-    def is_led_by_this_thread(self) -> bool:
-        """Whether another thread's `stop` would wait for this one."""
-        ...
-
 
 gate = threading.RLock()
-"""Held while connections are opened, and while the process forks.
+"""Held while connections are opened or closed, and while the process forks.
 
 Reentrant, because a signal handler may fork the process while its thread opens or closes connections.
 """
 _connected: set[Connected] = set()
 
 
-def opening() -> AbstractContextManager[object]:
-    """Returns `gate`, except to a finalizer or signal handler amid a call, which its holder may wait for."""
-    return nullcontext() if any(each.is_led_by_this_thread() for each in list(_connected)) else gate
-
-
 def opened(connected: Connected) -> None:
-    """Registers a client whose connections must be closed before a fork. Call it within `opening`."""
+    """Registers a client whose connections must be closed before a fork. The caller must hold `gate`."""
     _connected.add(connected)
 
 
+def close(connected: Connected) -> None:
+    """Closes a client's connections, so that a fork need not. The caller must hold `gate`."""
+    _connected.discard(connected)
+    connected.stop()
+
+
 def forget(connected: Connected) -> None:
-    """Unregisters a client that has stopped. The caller need not hold the gate."""
+    """Unregisters an object that has stopped by itself. The caller need not hold the gate."""
     _connected.discard(connected)
 
 
@@ -59,13 +55,6 @@ def refuse_if_finalizing() -> None:
         )
 
 
-def refuse_eventlet() -> None:
-    """Raises RuntimeError after eventlet's monkey_patch(), which removes `select.poll`."""
-    patcher = sys.modules.get("eventlet.patcher")
-    if patcher is not None and patcher.is_monkey_patched("thread"):
-        raise RuntimeError("a SyncClient cannot work after eventlet's monkey_patch(): use threads or gevent")
-
-
 def warn_if_uwsgi_will_fork() -> None:
     """Warns before a thread is started in a process that uWSGI will fork without the hooks of os.fork."""
     uwsgi: Any = sys.modules.get("uwsgi")  # Only uWSGI has this module, and loads it before the application.
@@ -75,7 +64,7 @@ def warn_if_uwsgi_will_fork() -> None:
         return  # A spooler, or a single process without a master.
     if uwsgi.opt.get(_FORK_HOOKS, b"false") in (b"false", b"off", b"no", b"0"):
         warnings.warn(
-            "the cache starts a thread before uWSGI forks its workers, which can then hang: set the"
+            "the cache is used before uWSGI forks its workers, which can then hang at their start: set the"
             f" uWSGI option `{_FORK_HOOKS} = true` or `lazy-apps = true`, or do not use the cache at import",
             RuntimeWarning,
             stacklevel=1,  # Python then shows it once per process.
@@ -84,11 +73,8 @@ def warn_if_uwsgi_will_fork() -> None:
 
 def _close_all() -> None:
     """Closes the connections of all blocking clients in this process."""
-    stopped: set[Connected] = set()
-    while left := _connected - stopped:  # Calls in flight may open further ones.
-        stopped |= left
-        for connected in left:
-            connected.stop()
+    while _connected:
+        _connected.pop().stop()
 
 
 def _before_fork() -> None:
@@ -104,7 +90,6 @@ def _after_fork_in_child() -> None:
     """Replaces the lock, whose holder may not exist in the child process."""
     global gate
     gate = threading.RLock()
-    _close_all()  # A signal handler that forks amid a call could not close that client.
 
 
 def _at_exit() -> None:

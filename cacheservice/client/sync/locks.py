@@ -6,12 +6,10 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 from cacheservice.client.locks import BaseLock, Claim
-from cacheservice.client.sync.loop import in_task
 from cacheservice.client.values.arguments import Duration
 
 
@@ -81,6 +79,6 @@ class SyncLock(BaseLock):
         while claim.remaining() and not released.wait(claim.renewal_pause()):
             with self._renewing:
                 if not released.is_set():
-                    self._run(partial(in_task, claim.renew))
+                    self._run(claim.renew)
         if not released.is_set():
             self._report_loss()

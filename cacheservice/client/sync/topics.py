@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,10 +12,12 @@ from typing import Any, Generic, Self
 
 from cacheservice.client.client import Client
 from cacheservice.client.cluster.nodes import Nodes
-from cacheservice.client.loading.load import timeout_or_none
 from cacheservice.client.topics import Subscription, TopicGap, TopicMessage, checked_timeout, no_message
 from cacheservice.client.values.arguments import Duration
 from cacheservice.client.values.codecs import Value
+
+_LONGEST_WAIT_SECONDS = 5.0
+"""Limit of one wait in the background thread, so that the waits of interrupted callers do not pile up."""
 
 
 class SyncSubscription(Generic[Value]):
@@ -30,8 +31,6 @@ class SyncSubscription(Generic[Value]):
         self._nodes: Nodes | None = None
         """The connections that the subscription uses."""
         self._subscription: Subscription[Value] | None = None
-        self._keeping: asyncio.Task[None] | None = None
-        """A task that keeps the client's loop running, so that pings are answered between the waits."""
         self._is_closed = False
 
     def __enter__(self) -> Self:
@@ -62,8 +61,8 @@ class SyncSubscription(Generic[Value]):
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         deadline = math.inf if seconds is None else monotonic() + seconds
         while not self._is_closed:
-            # The event loop only waits. The item is removed here, where it has a receiver.
-            subscription: Subscription[Value] = self._run(partial(self._wait, deadline), is_repeatable=True)
+            # The background thread only waits. The item is removed here, where it has a receiver.
+            subscription: Subscription[Value] = self._run(partial(self._wait, deadline), is_wait=True)
             with suppress(IndexError):
                 return None if self._is_closed else subscription.pending.popleft()
             if monotonic() >= deadline:
@@ -82,29 +81,17 @@ class SyncSubscription(Generic[Value]):
             if self._subscription is not None:
                 subscription.resume_from(self._subscription)
             self._nodes, self._subscription = client.nodes, subscription
-            self._keeping = client._spawn(_forever())
         return self._subscription
 
     async def _begin(self, client: Client[Value]) -> None:
-        try:
-            await self._current(client).begin()
-        except BaseException:
-            await self._close(client)
-            self._nodes = None
-            raise
+        await self._current(client).begin()
 
     async def _wait(self, deadline: float, client: Client[Value]) -> Subscription[Value]:
         subscription = self._current(client)
         if not self._is_closed:
-            await subscription.wait(timeout_or_none(deadline - monotonic()))
+            await subscription.wait(min(deadline - monotonic(), _LONGEST_WAIT_SECONDS))
         return subscription
 
     async def _close(self, client: Client[Value]) -> None:
         if self._subscription is not None and self._nodes is client.nodes:
             self._subscription.close()
-            if self._keeping is not None:
-                self._keeping.cancel()
-
-
-async def _forever() -> None:
-    await asyncio.Event().wait()

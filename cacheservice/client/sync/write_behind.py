@@ -18,8 +18,8 @@ from typing import Any
 from cacheservice.client.loading.load import raisable
 from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
 from cacheservice.client.sync.forking import refuse_if_finalizing, warn_if_uwsgi_will_fork
-from cacheservice.client.sync.reactor import has_gevent
 from cacheservice.client.values.arguments import Duration, WrongFunction, call_sync
+from cacheservice.greenlets import is_patched
 
 
 class _Stopped(RuntimeError):
@@ -69,7 +69,7 @@ class SyncWriteBehind:
         max_batch: int,
         wait: Duration,
     ) -> None:
-        if has_gevent():
+        if is_patched():
             raise RuntimeError(
                 "write_behind needs threads, which gevent has replaced here; use write_through"
             )

@@ -6,23 +6,16 @@ import asyncio
 import os
 import ssl
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Any, Generic, Self, TypeVar
 
 from cacheservice.address import endpoint
 from cacheservice.error_copies import copy_error
-from cacheservice.futures import MAINTENANCE
-from cacheservice.interruptions import reraise_interruption
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
 from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
-
-_HANDSHAKE_ROUND_TRIPS = 4
-"""One each for DNS, TCP, TLS and HTTP/2."""
-_STALL_SECONDS = 0.05
 
 
 class Connector:
@@ -116,7 +109,7 @@ class Connector:
         value = self._authorization()
         return head + _authorization_header(value) if value else head
 
-    def _tls_for(self, address: tuple[str, int] | str) -> tuple[ssl.SSLContext | None, str | None]:
+    def tls_for(self, address: tuple[str, int] | str) -> tuple[ssl.SSLContext | None, str | None]:
         """Returns the TLS context for a new connection and the expected server name; None for plaintext."""
         if self._tls is None:
             return None, None
@@ -161,7 +154,7 @@ class Connector:
     async def _dial(self, target: str, timeout: float) -> Http2Protocol:
         address = endpoint(target)
         loop = asyncio.get_running_loop()
-        tls, server_hostname = self._tls_for(address)
+        tls, server_hostname = self.tls_for(address)
         opened: list[Http2Protocol] = []
 
         def protocol() -> Http2Protocol:
@@ -169,7 +162,7 @@ class Connector:
             return opened[-1]
 
         try:
-            async with asyncio.timeout(timeout) if self._redial_seconds else _handshake_timeout(timeout):
+            async with asyncio.timeout(timeout):
                 if isinstance(address, str):
                     await loop.create_unix_connection(
                         protocol, address, ssl=tls, server_hostname=server_hostname
@@ -180,41 +173,15 @@ class Connector:
                 if self._accepts is not None:
                     self._verify_peer(opened[-1], target, self._accepts)
                 return opened.pop()
-        except TimeoutError as error:
-            reraise_interruption(error)
+        except TimeoutError:
             raise ConnectFailed.late(target, timeout) from None
         except (OSError, UnicodeError) as error:
-            reraise_interruption(error)
             # UnicodeError means that the host is not a valid name.
             reason, is_refused = _describe(error), isinstance(error, ConnectionRefusedError)
         finally:
             for one in opened:
                 one.abort()
         raise ConnectFailed(f"failed to connect to {target}: {reason}", is_refused=is_refused)
-
-
-@asynccontextmanager
-async def _handshake_timeout(seconds: float) -> AsyncIterator[None]:
-    """A timeout that starts again, once per round trip of a handshake, if the loop did not run at its end.
-
-    A SyncClient's loop stands still between calls, which is not the server's fault.
-    """
-    loop = asyncio.get_running_loop()
-    timer: asyncio.TimerHandle
-
-    def expire(due: float, restarts: int) -> None:
-        nonlocal timer
-        if restarts and loop.time() - due > _STALL_SECONDS:
-            timer = loop.call_later(seconds, expire, loop.time() + seconds, restarts - 1)
-        else:
-            limit.reschedule(loop.time())
-
-    async with asyncio.timeout(None) as limit:
-        timer = loop.call_later(seconds, expire, loop.time() + seconds, _HANDSHAKE_ROUND_TRIPS)
-        try:
-            yield
-        finally:
-            timer.cancel()
 
 
 def _discard_connection(attempt: asyncio.Task[Http2Protocol]) -> None:
@@ -309,7 +276,7 @@ class Channel:
         return self._current
 
     def _start_connecting(self) -> asyncio.Task[Http2Protocol]:
-        self._connecting = asyncio.create_task(self._open_connection(), name=MAINTENANCE)
+        self._connecting = asyncio.create_task(self._open_connection())
         self._connecting.add_done_callback(self._connected)
         return self._connecting
 

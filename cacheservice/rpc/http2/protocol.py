@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from cacheservice.certificates import names_in
-from cacheservice.interruptions import reraise_interruption
 from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMany
 from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
@@ -222,8 +221,7 @@ class Http2Protocol(asyncio.Protocol):
             self._receive(data)
         except ProtocolError as error:
             self._fail(f"the peer breaks the protocol: {error.reason}")
-        except Exception as failure:
-            reraise_interruption(failure)
+        except Exception:
             _log.exception("bug in the handler of a stream; closing the connection")
             self._fail("internal error; the log has the details")
         if self.connection.is_ready and not self.ready.done():
@@ -289,7 +287,6 @@ class Http2Protocol(asyncio.Protocol):
         self._on_close(self)
         if not self.closed.done():
             self.closed.set_result(None)
-        reraise_interruption(error)  # asyncio takes an alarm's TimeoutError for an error of the socket.
 
     def close(self, reason: str = "the connection was closed") -> None:
         """Closes the socket once queued data was sent, or after CLOSE_SECONDS.

@@ -25,6 +25,7 @@ INTERNAL = {
     "scan_page",
     "placement",
     "read_through",
+    "allows_direct_reads",
     "node_addresses",
     "deserializer",
     "validate_key",

@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from cacheservice import SyncClient
 from cacheservice.certificates import Tls
 from cacheservice.client import Client
 from tests.certificates import Authority, settings_of
@@ -98,15 +97,3 @@ def connect(stack: AsyncExitStack, way: Way) -> Connect:
 @pytest.fixture
 async def cache(address: str, connect: Connect) -> Client:
     return await connect(address)
-
-
-def inner_client(cache: SyncClient[Any]) -> Client[Any]:
-    """Returns the Client of the current session."""
-    assert cache._driver.session is not None
-    return cache._driver.session.client
-
-
-def waiting_calls(cache: SyncClient[Any]) -> int:
-    """Returns the number of calls that wait for another caller's load, or for a message."""
-    session = cache._driver.session
-    return 0 if session is None else sum(call.is_wait and bool(call.awaited) for call in list(session._calls))

@@ -28,7 +28,6 @@ class ScriptedNode(CacheServiceServicer):
 
     def __init__(self, script: Script) -> None:
         self.script = script
-        self.headers: tuple[tuple[str, str], ...] = ()
         self.requests: list[pb.ExchangeRequest] = []
         self.released: list[tuple[str, bytes]] = []
         self.may_answer = asyncio.Event()
@@ -37,7 +36,7 @@ class ScriptedNode(CacheServiceServicer):
         """That are open."""
 
     async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
-        await context.send_initial_metadata(self.headers)
+        await context.send_initial_metadata(())
         self.streams += 1
         try:
             async for request in requests:

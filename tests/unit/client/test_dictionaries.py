@@ -14,6 +14,7 @@ import pytest
 
 from cacheservice import Client, NearCache, SyncClient
 from cacheservice.certificates import Tls
+from cacheservice.client.sync.direct_reads import WARMUP_READS
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.operations import Delete
@@ -24,7 +25,7 @@ from cacheservice.testing.relay import Relay
 from cacheservice.v1 import cache_pb2 as pb
 from tests.certificates import NAME, Authority, settings_of
 from tests.steady_time import SteadyTime
-from tests.unit.client.conftest import Connect, inner_client
+from tests.unit.client.conftest import Connect
 from tests.unit.client.nodes import Play, hits, play_fixture  # noqa: F401
 from tests.unit.client.scripted import Answer
 from tests.unit.frontends.grpc.test_exchange import exchange, reads
@@ -203,15 +204,24 @@ async def test_responses_are_cut_by_the_size_of_the_decompressed_values(
 
 
 @pytest.mark.parametrize("expands", [True, False])
-async def test_a_sync_client_receives_dictionaries(node: Compressing, expands: bool) -> None:
+async def test_a_thread_that_reads_alone_has_dictionaries_of_its_own(
+    node: Compressing, expands: bool
+) -> None:
     entries = node.fill() | node.fill("b:", "place")
 
     def read() -> None:
         with SyncClient(node.address, timeout=60, expand_values=expands) as cache:
             assert cache.get_many(entries) == entries
-            router = inner_client(cache)._opened
-            assert router is not None
-            received = router._streams[node.address]._dictionaries._decompressors
+            assert cache._background is not None
+            lone = cache._background._direct
+            assert lone is not None
+            for _ in range(1_000 * WARMUP_READS):
+                if lone.read(["missing"]) is not None:
+                    break
+                cache.get("missing")
+            assert lone.read(["a:0"]) == [entries["a:0"]]
+            assert lone.read([*entries, "missing"]) == [*entries.values(), None]
+            received = lone._calls[node.address]._dictionaries._decompressors
             assert len(received) >= 2 if expands else not received
 
     await asyncio.to_thread(read)

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from pydantic import TypeAdapter
 
 from cacheservice import Client, SyncClient, TopicMessage
+from cacheservice.client.sync.background import ThreadCall
 from cacheservice.errors import DeadlineExceeded, InvalidArgument
 from tests.unit.client.conftest import Connect
 
@@ -22,27 +20,18 @@ class Alarm(BaseException):
 
 
 @contextmanager
-def interrupted(cache: SyncClient, *, after_the_answer: bool) -> Iterator[None]:
+def interrupted(*, after_the_answer: bool) -> Iterator[None]:
     """Interrupts the next wait of a SyncClient."""
-    run, session, thread = SyncClient._run, cache._driver.session, threading.get_ident()
-    assert session is not None
-    poll = session.reactor.poll
+    wait = ThreadCall.result
 
-    def run_and_raise(*arguments: Any, **options: Any) -> None:
-        run(*arguments, **options)
+    def result(call: ThreadCall[Any]) -> None:
         patch.undo()
+        if after_the_answer:
+            wait(call)
         raise Alarm
 
-    def raise_in_poll(milliseconds: float) -> Any:
-        if milliseconds and threading.get_ident() == thread:
-            patch.undo()
-            raise Alarm
-        return poll(milliseconds)
-
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(SyncClient, "_run", run_and_raise)
-        if not after_the_answer:
-            patch.setattr(session.reactor, "poll", raise_in_poll)
+        patch.setattr(ThreadCall, "result", result)
         with pytest.raises(Alarm):
             yield
 
@@ -85,7 +74,7 @@ async def test_an_interrupted_thread_loses_nothing(address: str, after_the_answe
         with SyncClient(address, timeout=20) as cache, cache.subscribe("news", timeout=20) as messages:
             jobs = cache.list("jobs")
             jobs.push(b"1", b"2")
-            with interrupted(cache, after_the_answer=after_the_answer):
+            with interrupted(after_the_answer=after_the_answer):
                 jobs.pop()
             assert jobs.pop(5).elements == [b"2", b"1"]
 
@@ -93,7 +82,7 @@ async def test_an_interrupted_thread_loses_nothing(address: str, after_the_answe
                 messages.receive(0)
             if after_the_answer:
                 cache.publish("news", b"1")
-            with interrupted(cache, after_the_answer=after_the_answer):
+            with interrupted(after_the_answer=after_the_answer):
                 next(messages)
             if not after_the_answer:
                 cache.publish("news", b"1")
@@ -135,9 +124,3 @@ async def test_an_interrupted_scan_goes_on(cache: Client) -> None:
             await anext(entries)
     first = await anext(entries)
     assert sorted([first.key, *[entry.key async for entry in scan]]) == ["a", "b", "c"]
-
-
-async def test_a_native_error_without_arguments_is_no_interruption(cache: Client) -> None:
-    codec: Any = SimpleNamespace(encode=bytes, decode=TypeAdapter(int).validator.validate_json)
-    await cache.set("a", b"text")
-    assert await cache.with_codec(codec).get("a") is None

@@ -12,13 +12,12 @@ from typing import Any
 import pytest
 from google.rpc.code_pb2 import UNAVAILABLE
 
-from cacheservice import SyncClient
 from cacheservice.address import split_address
 from cacheservice.client import Client
 from cacheservice.client.client import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, Unavailable, WrongKind
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector
-from cacheservice.rpc.deadlines import CLOCK_HEADER, CLOCK_ID, clock_ms
+from cacheservice.rpc.deadlines import CLOCK_ID, clock_ms
 from cacheservice.rpc.http2.headers import CallStatus
 from cacheservice.testing import LocalCluster
 from cacheservice.testing.relay import Relay
@@ -128,43 +127,6 @@ async def test_an_attempt_on_a_broken_connection_does_not_undo_a_later_write(
         call.stream.send(first_attempt[14:end])
         await responses.get()
         assert await cache.get("k") == b"later"
-
-
-@pytest.mark.parametrize("is_changing", [False, True], ids=["closed", "discarded"])
-async def test_the_next_session_revokes_an_interrupted_write(play: Play, is_changing: bool) -> None:
-    def respond(request: pb.ExchangeRequest) -> Answer:
-        if request.HasField("operations"):
-            response = pb.ExchangeResponse(batch_id=request.batch_id)
-            response.operations.results.add().delete.SetInParent()
-            return response
-        return None if request.set.values == [b"old"] else served(request)
-
-    node, address = await play(respond)
-    node.headers = ((CLOCK_HEADER, str(clock_ms())),)
-
-    def write_twice() -> None:
-        with SyncClient(address, timeout=60, routing="proxy") as cache:
-            cache.get("a")
-            assert cache._driver.session is not None
-            reactor = cache._driver.session.reactor
-            poll = reactor.poll
-
-            def interrupt(milliseconds: float) -> Any:
-                if len(node.requests) < 2:
-                    return poll(milliseconds)
-                reactor.poll, reactor.is_changing = poll, is_changing
-                raise KeyboardInterrupt
-
-            reactor.poll = interrupt
-            with pytest.raises(KeyboardInterrupt):
-                cache.set("a", b"old")
-            cache.close()
-            cache.set("a", b"new")
-
-    await asyncio.to_thread(write_twice)
-    _, old, revocation, new = node.requests
-    assert revocation.attempt.request_id == old.attempt.request_id
-    assert new.set.values == [b"new"]
 
 
 class DelayedCall:

@@ -17,7 +17,6 @@ from pydantic import TypeAdapter
 from cacheservice.client import Client, SyncClient
 from cacheservice.error_copies import copy_error, detached
 from cacheservice.errors import Unavailable
-from tests.unit.client.conftest import waiting_calls
 from tests.unit.client.origin import all_wait
 from tests.waiting import until
 
@@ -123,7 +122,7 @@ async def test_threads_of_a_failed_load(address: str) -> None:
     cache: Any = SyncClient(address, timeout=60)
     with ThreadPoolExecutor(CALLERS) as pool:
         calls = [asyncio.wrap_future(pool.submit(cache.get_or_load, "a", query)) for _ in range(CALLERS)]
-        await until(lambda: waiting_calls(cache) == CALLERS - 1)
+        await until(lambda: len(cache._background._waits) == CALLERS - 1 if cache._background else False)
         await all_wait()
         may_fail.set()
         assert_separate(await asyncio.gather(*calls, return_exceptions=True), QueryFailed)

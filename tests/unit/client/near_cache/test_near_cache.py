@@ -19,7 +19,6 @@ from cacheservice.server.app import NodeServer
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
-from tests.unit.client.conftest import inner_client
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
 from tests.unit.server.serving import started
 
@@ -348,7 +347,9 @@ async def test_threads_have_it_too(cluster: Cluster) -> None:
         with SyncClient(cluster.address("n1"), timeout=20, near_cache=NearCache()) as cache:
             while True:
                 assert cache.get("a") == b"v"
-                if copies_of(inner_client(cache)).get("a") == b"v":
+                background = cache._background
+                assert background is not None
+                if copies_of(background._client).get("a") == b"v":
                     break
 
     async with asyncio.timeout(DEADLINE_SECONDS):

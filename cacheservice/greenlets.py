@@ -1,0 +1,72 @@
+"""Support for gevent: real threads, and ways to wait for them without blocking other greenlets.
+
+gevent replaces `threading.Thread` by greenlets. An event loop in a greenlet would never let the others run,
+so it gets a real thread.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any, Protocol
+
+
+class Gate(Protocol):
+    """A lock that is already held, and is released once, by another thread."""
+
+    def acquire(self) -> object: ...
+
+    def release(self) -> None: ...
+
+
+def is_patched() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_object_patched("threading", "Thread")
+
+
+def refuse_eventlet() -> None:
+    """Raises RuntimeError if eventlet has replaced threads: calls would wait for one that never runs."""
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is not None and patcher.is_monkey_patched("thread"):
+        raise RuntimeError("a SyncClient cannot work after eventlet's monkey_patch(): use threads or gevent")
+
+
+class GreenletGate:
+    """A gate that opens when it is released. Only greenlets of the thread that created it can wait for it."""
+
+    def __init__(self) -> None:
+        self._opened: Any = import_module("gevent.event").Event()
+        self._watcher: Any = import_module("gevent").get_hub().loop.async_()
+        self._watcher.start(self._opened.set)
+
+    def acquire(self) -> None:
+        try:
+            self._opened.wait()
+        finally:
+            self._watcher.stop()
+            self._watcher.close()
+
+    def release(self) -> None:
+        self._watcher.send()
+
+
+class RealThread:
+    """A daemon thread of the operating system, even if gevent has patched `threading`."""
+
+    def __init__(self, target: Callable[[], Any], name: str = "", daemon: bool = True) -> None:
+        del name, daemon
+        self._target = target
+        self._ended = GreenletGate()
+
+    def start(self) -> None:
+        import_module("gevent.monkey").get_original("_thread", "start_new_thread")(self._run, ())
+
+    def join(self) -> None:
+        self._ended.acquire()
+
+    def _run(self) -> None:
+        try:
+            self._target()
+        finally:
+            self._ended.release()
