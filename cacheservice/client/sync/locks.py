@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self
+from weakref import ref
 
 from cacheservice.client.locks import BaseLock, Claim
 from cacheservice.client.values.arguments import Duration
@@ -32,28 +33,40 @@ class SyncLock(BaseLock):
         self._run = run
         self._released = threading.Event()
         self._renewing = threading.Lock()
+        self._renewed: Claim | None = None
+        """The claim to renew. A release clears it before any call, since signal handlers run in calls."""
 
     def __enter__(self) -> Self:
-        if not self.acquire():
+        # An interruption can skip all of `__exit__`. The renewals then end with this object.
+        if not self._acquire(ref(self)):
             raise self._busy_error()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._renewed = None
         if not self.release() and error is None:
             raise self._lost_error()
 
     def acquire(self) -> bool:
         """Acquires the lock. Returns False if another caller still holds it after `wait` seconds."""
+        return self._acquire(lambda: self)
+
+    def _acquire(self, reference: Callable[[], SyncLock | None]) -> bool:
+        """Acquires the lock. The renewing thread refers to this object only through `reference`."""
         claim = self._new_claim()
         released = self._released = threading.Event()
         try:
             while pause := self._run(claim.attempt):
                 time.sleep(pause)
             if claim.token:
+                self._renewed = claim
                 threading.Thread(
-                    target=self._renew, args=(claim, released), name="cacheservice lock", daemon=True
+                    target=self._renew,
+                    args=(reference, claim, released),
+                    name="cacheservice lock",
+                    daemon=True,
                 ).start()
                 return True
         except BaseException:
@@ -66,6 +79,7 @@ class SyncLock(BaseLock):
 
     def release(self) -> bool:
         """Releases the lock. Returns False if it had been lost, and in a forked child."""
+        self._renewed = None
         released = self._released
         claim = self._end_claim()
         if claim.process != os.getpid():
@@ -75,10 +89,16 @@ class SyncLock(BaseLock):
             self._run(claim.release)
         return not claim.is_lost
 
-    def _renew(self, claim: Claim, released: threading.Event) -> None:
-        while claim.remaining() and not released.wait(claim.renewal_pause()):
-            with self._renewing:
+    @staticmethod
+    def _renew(reference: Callable[[], SyncLock | None], claim: Claim, released: threading.Event) -> None:
+        while not released.wait(claim.renewal_pause()):
+            lock = reference()
+            if lock is None or lock._renewed is not claim:
+                return
+            if not claim.remaining():
+                lock._report_loss()
+                return
+            with lock._renewing:
                 if not released.is_set():
-                    self._run(claim.renew)
-        if not released.is_set():
-            self._report_loss()
+                    lock._run(claim.renew)
+            del lock

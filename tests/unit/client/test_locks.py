@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cacheservice.client import Client, JsonCodec, Lock, SetResult, SyncClient, locks
+from cacheservice.client import Client, JsonCodec, Lock, SetResult, SyncClient, SyncLock, locks
 from cacheservice.errors import DeadlineExceeded, InvalidArgument, LockBusy, LockLost, OutcomeUnknown
 from cacheservice.node.operations import Delete, DeleteOutcome, Get, Operation
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
@@ -169,3 +169,31 @@ def test_a_blocking_lock_excludes_others_and_reports_its_loss(monkeypatch: pytes
         with pytest.raises(LockLost):
             lock.check()
         assert not lock.release()
+
+
+@pytest.mark.parametrize("method", ["__exit__", "release", "_end_claim"])
+def test_an_interrupted_release_ends_the_renewals(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(locks.Claim, "renewal_pause", lambda _: 0.001)
+    monkeypatch.setattr(SyncLock, method, interrupt)
+    with LocalCluster() as cluster, SyncClient(cluster.addresses, timeout=60) as cache:
+        before = set(threading.enumerate())
+        with suppress(KeyboardInterrupt), cache.lock("a", 3_600) as lock:
+            (renewer,) = (
+                new for new in set(threading.enumerate()) - before if new.name == "cacheservice lock"
+            )
+        if method == "__exit__":
+            del lock
+        renewer.join(60)
+        assert not renewer.is_alive()
+
+
+def test_a_lock_acquired_without_a_block_needs_no_reference(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks.Claim, "renewal_pause", lambda _: 0.001)
+    lost = threading.Event()
+    with LocalCluster() as cluster, SyncClient(cluster.addresses, timeout=60) as cache:
+        cache.lock("a", 3_600, on_lost=lost.set).acquire()
+        cache.delete("a")
+        assert lost.wait(60)
