@@ -45,6 +45,42 @@ assert found == [b"made by helpers"] * 3
 print("done")
 """
 
+RENEWALS_AFTER_A_FORK = """
+import os, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from cacheservice import SyncClient
+from cacheservice.client.loading import leases, single_flight
+from cacheservice.client.locks import Claim
+
+single_flight.RENEWALS_PER_LEASE = 500
+Claim.renewal_pause = lambda _: 0.02
+
+def is_renewed_after_a_fork(renewer):
+    if not os.fork():
+        os._exit(0)
+    os.wait()
+    renewed, renew = threading.Event(), renewer.renew
+
+    async def observed(*arguments):
+        await renew(*arguments)
+        renewed.set()
+
+    renewer.renew = observed
+    return renewed.wait(30)
+
+def load(key):
+    with ThreadPoolExecutor() as other:
+        assert other.submit(is_renewed_after_a_fork, leases.LeaseKeeper).result()
+    return b"v"
+
+cache = SyncClient(sys.argv[1:], timeout=30)
+cache.delete("fork:lease")
+assert cache.get_or_load("fork:lease", load, ttl=60) == b"v"
+with cache.lock("fork:lock", ttl=600):
+    assert is_renewed_after_a_fork(Claim)
+print("done")
+"""
+
 FORK_AMID_A_READ = """
 import os, signal, sys, time
 from cacheservice import SyncClient
@@ -321,3 +357,8 @@ def test_each_loop_has_a_client_and_threads_share_one(shared_cluster: ProcessClu
 
     with SyncClient(shared_cluster.addresses, timeout=10) as shared:
         assert [asyncio.run(ask(shared)) for _ in range(2)] == [b"v"] * 2
+
+
+def test_the_parent_of_a_fork_keeps_renewing_leases_and_locks(shared_cluster: ProcessCluster) -> None:
+    done = run(RENEWALS_AFTER_A_FORK, *shared_cluster.addresses)
+    assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr

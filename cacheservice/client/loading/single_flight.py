@@ -416,9 +416,9 @@ class SingleFlight:
     async def _renew(self) -> None:
         """Renews the leases of all loads until there are none."""
         while (pause := self._renewal_pause()) is not None:
-            await asyncio.sleep(pause)
-            if due := self._due():
+            if due := self._due():  # Loads that were taken over may be due at once.
                 await self._leases.renew(due)
+            await asyncio.sleep(pause)
 
     def _renewal_pause(self) -> float | None:
         lengths = [load.lease_seconds for load in self.in_flight.values() if load.token]

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Generic, TypeVar
+from weakref import WeakMethod
 
 from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
@@ -114,6 +115,8 @@ class Background:
         self._process = os.getpid()
         flights = client.loads, client.collection_loads
         self._loads = [flight.in_flight for flight in flights]
+        self.reconnect: WeakMethod[Callable[[], object]] | None = None
+        """The SyncClient's method that replaces this instance once it has stopped."""
         self._lock = threading.RLock()
         """Reentrant, because a signal handler may fork the process while its thread begins a call."""
         self._waiting: deque[ThreadCall[Any]] = deque()
@@ -181,6 +184,11 @@ class Background:
         self.stop_soon()
         if self._process == os.getpid() and not sys.is_finalizing():
             self._thread.join()
+
+    def resume(self) -> None:
+        """Starts a successor if threads are running loaders, whose leases have to be renewed."""
+        if any(self._loads) and self.reconnect is not None and (reconnect := self.reconnect()):
+            reconnect()
 
     def stop_soon(self) -> None:
         """Asks the background thread to stop, without waiting for it."""

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
-from weakref import finalize
+from weakref import WeakMethod, finalize
 
 from cacheservice.certificates import Tls
 from cacheservice.client.client import MAX_KEYS_IN_FLIGHT, Client, ReadPreference, Routing, parts
@@ -587,4 +587,5 @@ class SyncClient(Generic[Value]):
                     self._finalizer.detach()
                 self._finalizer = finalize(self._parent or self, background.stop_soon)
                 self._finalizer.atexit = False
+                background.reconnect = WeakMethod((self._parent or self)._connect)
             return background

@@ -21,6 +21,10 @@ class Connected(Protocol):
         """Waits for calls in flight, then closes all connections."""
         ...
 
+    def resume(self) -> None:
+        """Connects again in the parent of a fork, if some work cannot wait for the next call."""
+        ...
+
 
 gate = threading.RLock()
 """Held while connections are opened or closed, and while the process forks.
@@ -28,6 +32,8 @@ gate = threading.RLock()
 Reentrant, because a signal handler may fork the process while its thread opens or closes connections.
 """
 _connected: set[Connected] = set()
+_paused: list[Connected] = []
+"""The clients that were stopped for the current fork."""
 
 
 def opened(connected: Connected) -> None:
@@ -79,17 +85,23 @@ def _close_all() -> None:
 
 def _before_fork() -> None:
     gate.acquire()
+    _paused.extend(_connected)
     _close_all()
 
 
 def _after_fork_in_parent() -> None:
-    gate.release()
+    try:
+        while _paused:
+            _paused.pop().resume()
+    finally:
+        gate.release()
 
 
 def _after_fork_in_child() -> None:
     """Replaces the lock, whose holder may not exist in the child process."""
     global gate
     gate = threading.RLock()
+    _paused.clear()
 
 
 def _at_exit() -> None:
