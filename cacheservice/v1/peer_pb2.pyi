@@ -60,19 +60,23 @@ class LifelineResponse(_message.Message):
 
     DISK_FIELD_NUMBER: _builtins.int
     HAS_GONE_ON_FIELD_NUMBER: _builtins.int
+    RING_EPOCH_FIELD_NUMBER: _builtins.int
     disk: _builtins.int
     """The receiver's Seat.disk."""
     has_gone_on: _builtins.bool
     """True if it has accepted a term without the caller, and has not been in a term with the caller since."""
+    ring_epoch: _builtins.int
+    """The receiver's ring epoch."""
     def __init__(
         self,
         *,
         disk: _builtins.int = ...,
         has_gone_on: _builtins.bool = ...,
+        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "has_gone_on", b"has_gone_on"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "has_gone_on", b"has_gone_on", "ring_epoch", b"ring_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

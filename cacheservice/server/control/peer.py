@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from cacheservice.clock import Clock
@@ -95,12 +96,15 @@ class PeerServicer:
         request.header.ring_epoch = self._node.ring_epoch()  # A lifeline does not depend on the ring.
         self.requests.check(request.header)
 
-        def current() -> peer_pb2.LifelineResponse:
-            has_gone_on = agreement.has_gone_on_without(observer, request.process)
-            return peer_pb2.LifelineResponse(disk=agreement.disk, has_gone_on=has_gone_on)
+        async def send(has_gone_on: bool) -> None:
+            response = peer_pb2.LifelineResponse(
+                disk=agreement.disk, has_gone_on=has_gone_on, ring_epoch=self._node.ring_epoch()
+            )
+            await context.write(response)
 
-        await self._lifelines.stream(current, context.write)
-        await context.write(current())
+        current = partial(agreement.has_gone_on_without, observer, request.process)
+        await self._lifelines.stream(current, send)
+        await send(current())
 
     async def _agree(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.agree.header)
