@@ -16,6 +16,7 @@ from cacheservice.address import split_address
 from cacheservice.client import Client
 from cacheservice.client.client import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, Unavailable, WrongKind
+from cacheservice.node.shard.completions import PINNED_MS
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector
 from cacheservice.rpc.deadlines import CLOCK_ID, clock_ms
 from cacheservice.rpc.http2.headers import CallStatus
@@ -55,6 +56,24 @@ async def test_a_write_that_was_delayed_on_its_way_is_refused(
     response = pb.ExchangeResponse.FromString(await responses.get())
     assert isinstance(from_status(response.refused), DeadlineExceeded)
     assert await (await connect([address])).get("k") is None
+
+
+async def test_an_attempt_expires_before_the_record_of_its_retry(
+    stack: AsyncExitStack, connect: Connect
+) -> None:
+    relay = await Relay.start(split_address(address_of(await started(stack)))[1], stack)
+    cache = await connect([f"127.0.0.1:{relay.port}"], routing="proxy", timeout=600)
+    relay.cuts, relay.cuts_at = 1, b"retried"
+    await cache.set("k", b"retried")
+    attempt = pb.ExchangeRequest.FromString(message_with(b"retried", relay.cut_data[0]))
+    assert 0 < attempt.deadline_ms <= clock_ms() + PINNED_MS
+
+
+def message_with(value: bytes, frames: bytes) -> bytes:
+    """Returns the gRPC message in the first HTTP/2 frame that contains the value."""
+    while value not in frames[: (end := 9 + int.from_bytes(frames[:3]))]:
+        frames = frames[end:]
+    return frames[14:end]
 
 
 async def test_a_cancelled_write_is_not_sent_with_its_batch(play: Play, connect: Connect) -> None:
@@ -115,16 +134,14 @@ async def test_an_attempt_on_a_broken_connection_does_not_undo_a_later_write(
     [result] = await asyncio.gather(cache.set("k", b"abandoned"), return_exceptions=True)
     assert isinstance(result, Unavailable) == (cuts == 2)
     await cache.set("k", b"later")
-    first_attempt = relay.cut_data[0]
-    while b"abandoned" not in first_attempt[: (end := 9 + int.from_bytes(first_attempt[:3]))]:
-        first_attempt = first_attempt[end:]  # Skips other HTTP/2 frames.
+    first_attempt = message_with(b"abandoned", relay.cut_data[0])
     for address in cluster.addresses:
         responses = asyncio.Queue[bytes]()
         call = await node_connector(1 << 20, None).open_pipeline(
             address, EXCHANGE, responses.put_nowait, lambda: None, 20
         )
         stack.push_async_callback(call.close)
-        call.stream.send(first_attempt[14:end])
+        call.stream.send(first_attempt)
         await responses.get()
         assert await cache.get("k") == b"later"
 
