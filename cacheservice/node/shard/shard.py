@@ -662,7 +662,7 @@ class Shard:
         """Applies a change made on another node, unless this one has a newer version.
 
         Returns the version held afterwards: that of the change, a higher one, or 0 if the entry does not fit
-        or has been invalidated. The result does not depend on the order in which changes arrive: the higher
+        or, unless it is strict, was invalidated. The order in which changes arrive is irrelevant: the higher
         version wins; if equal, a removal wins, then the larger value. With `cold`, an entry whose key is new
         here is the next to be evicted. If a strict entry does not fit, the previous one stays.
         """
@@ -719,7 +719,8 @@ class Shard:
                 # The entry here was overwritten before the newer one was invalidated.
                 self.remove(key, version)
             self.tombstones.written(key, version)
-            return version if packed is None else 0  # The fence stands in for a tombstone.
+            # The fence stands in for a tombstone. For a strict key, 0 would fail the request as "no room".
+            return version if packed is None or self.namespaces.of(key).is_strict else 0
         tombstones = self.tombstones
         removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.is_retaining else 0
         if removed_at >= version:

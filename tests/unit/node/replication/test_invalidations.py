@@ -11,6 +11,7 @@ from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.replication import invalidations as invalidations_module
 from cacheservice.node.replication.invalidations import InvalidationResult
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.store import Entry
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster, key_owned_by
@@ -253,3 +254,10 @@ async def test_a_late_fence_spares_later_writes_on_a_node_whose_clock_is_behind(
         await cluster.write("n2", key, b"later", tags=("t",))
     await cluster.until(lambda: not held(cluster))
     assert await cluster.values("n2", [key]) == [b"later"]
+
+
+async def test_a_strict_read_succeeds_while_only_a_replica_has_the_fence() -> None:
+    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(is_strict=True))).start()
+    written = await cluster.write("n1", key := key_owned_by("n1", "n2"), b"v", tags=("t",))
+    await cluster.nodes["n2"].invalidations.apply([Fence(FenceKind.TAG, "t", written.version)])
+    assert await cluster.values("n1", [key]) == [b"v"]
