@@ -499,7 +499,7 @@ class Agreement:
         async with self._reviewing:
             promised_at = self._promised_at
             survey = replace(await self._poll(), forgotten=forgotten)
-            participants = choose_participants(survey)
+            participants = choose_participants(survey, self._node_id)
             if promised_at != self._promised_at or self._node_id not in participants:
                 return False
             highest = max(status.vote.promised for status in survey.statuses.values())
@@ -548,7 +548,10 @@ class Agreement:
         ):
             return False
         promised = replace(survey, statuses={**survey.statuses, **promises})
-        if promised.latest().term != survey.latest().term and choose_participants(promised) != participants:
+        if (
+            promised.latest().term != survey.latest().term
+            and choose_participants(promised, self._node_id) != participants
+        ):
             return False  # A rival was faster, and may have excluded one of these participants.
         proposal = successor(promised, participants, ballot)
         if proposal is None:

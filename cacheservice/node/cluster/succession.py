@@ -98,10 +98,12 @@ class Survey:
         return {line.node_id for line in lifelines if line.has_ended and line.disk == disks.get(line.node_id)}
 
 
-def choose_participants(survey: Survey) -> frozenset[str]:
+def choose_participants(survey: Survey, proposer: str = "") -> frozenset[str]:
     """Returns nodes that can all reach each other, preferring the present members.
 
     Only a member's complaint excludes another member. Otherwise the two ends of a cut link would take turns.
+    A single complaint may be the first sign that one end has lost all its links. So an accused proposer
+    leaves the choice to others. A third node has just reached the accused, and so excludes the accuser.
     """
     latest, statuses = survey.latest(), survey.statuses
     members = {node_id for node_id, status in statuses.items() if latest.joined(node_id, status.process)}
@@ -115,7 +117,12 @@ def choose_participants(survey: Survey) -> frozenset[str]:
     }
     while cuts := [(one, other) for one in chosen for other in statuses[one].unreachable & chosen]:
         counts = Counter(node_id for cut in cuts for node_id in cut)
-        chosen.remove(max((node_id not in members, count, node_id) for node_id, count in counts.items())[-1])
+        accusers = {one for one, _ in cuts}
+        ranked = (
+            (each not in members, count, each == proposer, each in accusers, each)
+            for each, count in counts.items()
+        )
+        chosen.remove(max(ranked)[-1])
     return frozenset(chosen)
 
 

@@ -241,6 +241,15 @@ def test_a_returning_node_shows_that_its_half_has_not_served() -> None:
     assert nodes.elect("abc").volatile.disks
 
 
+@pytest.mark.parametrize(("accuser", "accused"), [("a", "b"), ("b", "a")])
+def test_one_complaint_excludes_the_node_whose_other_links_are_unproven(accuser: str, accused: str) -> None:
+    nodes = Nodes("abc")
+    nodes.update(accuser, unreachable=frozenset(accused))
+    survey = Survey({name: nodes.statuses[name] for name in "abc"})
+    assert choose_participants(survey, accused) == {accuser, "c"}
+    assert choose_participants(survey, "c") == {accused, "c"}
+
+
 def test_a_cut_link_excludes_one_end_and_never_the_other_in_turn() -> None:
     nodes = Nodes("abcdefg")
     nodes.elect("bcdefg")
