@@ -182,7 +182,7 @@ class _Succession:
             if node_id in last.seats and last.seats[node_id].process == status.process
         }
         """The participants that have not restarted since the last configuration."""
-        self._is_cold = all(self._present[node_id].is_leaving for node_id in self._running)
+        self._is_cold = all(self._present[node_id].place is None for node_id in self._running)
         """Whether the whole cluster is restarting, so that snapshots are the best copies there are."""
 
     def configuration(self) -> Configuration | None:
