@@ -160,8 +160,8 @@ class Client(Generic[Value]):
       zstandard is installed. With False, the nodes spend that time (see docs/operations/compression.md).
     - `near_cache`: caches the results of `get` and `get_many` in this process. `lookup` always asks a node.
     - `hedged_reads`: asks a second owner too if a read takes longer than 95 % of the fastest node's
-      responses, and uses the first response. It may lack the last write if replication is asynchronous or
-      that owner was unreachable at the time.
+      responses, and uses the first response. It may lack the last write if that owner was unreachable
+      at the time.
     - `telemetry`: records OpenTelemetry spans and metrics if the application has set up an SDK (see
       docs/guides/client.md).
     - `tls`: encrypts all connections. Nodes must present a certificate signed by its CA.

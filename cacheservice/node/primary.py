@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
@@ -55,10 +54,6 @@ from cacheservice.node.shard.response_size import (
 )
 from cacheservice.node.shard.shard import Shard
 
-MAX_ASYNC_WRITES: Final = 1_000
-MAX_ASYNC_BYTES: Final = 16 << 20
-"""With more batches or bytes in flight to the replicas, asynchronous writes wait for them too."""
-
 
 class Primary:
     """Executes operations on this node. Each method has changed the shard by the time it returns."""
@@ -71,7 +66,6 @@ class Primary:
         self._peers = peers
         self._ownership = ownership
         self._replicator = replicator
-        self._any_async = shard.namespaces.any_async
 
     def apply(self, budget: RequestBudget, operations: Sequence[Operation]) -> MaybeDeferred[list[Result]]:
         """Applies the operations in order and commits their changes. Returns a result or an error for each.
@@ -133,26 +127,19 @@ class Primary:
             results.append(result)
         if not changes:
             return results
-        is_async = self._any_async and all(self._may_be_async(operations[row]) for row in positions)
-        acks = self.commit(budget, changes, is_async)
+        acks = self.commit(budget, changes)
         return then(acks, partial(self._complete, operations, results, positions, unchanged))
 
-    def commit(
-        self, budget: RequestBudget, changes: Sequence[Change], is_async: bool = False
-    ) -> MaybeDeferred[Acks]:
+    def commit(self, budget: RequestBudget, changes: Sequence[Change]) -> MaybeDeferred[Acks]:
         """Replicates changes that were just applied, and waits until the journaled ones are durable.
 
-        Both waits overlap, and end before the budget's deadline. With `is_async`, replicas are not awaited.
+        Both waits overlap, and end before the budget's deadline.
         """
-        timeout_ms, replicator = budget.deadline - self._clock.now_ms(), self._replicator
+        timeout_ms = budget.deadline - self._clock.now_ms()
         alone: Acks = [1] * len(changes)
         acks: MaybeDeferred[Acks] = alone
         if self._ownership.needs_replication:
-            if replicator.writes_in_flight > MAX_ASYNC_WRITES or replicator.bytes_in_flight > MAX_ASYNC_BYTES:
-                is_async = False
-            replicated = replicator.replicate(changes, timeout_ms, is_async)
-            if not is_async:
-                acks = Deferred(replicated)
+            acks = Deferred(self._replicator.replicate(changes, timeout_ms))
         journal = self._shard.journal
         if journal is None:
             return acks
@@ -225,14 +212,7 @@ class Primary:
         if not changes:
             return Writes(versions, [1 if version else 0 for version in versions], errors)
         budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0)
-        is_async = self._any_async and all(self._shard.namespaces.of(key).is_async for key in keys)
-        return then(self.commit(budget, changes, is_async), partial(_complete_writes, versions, errors))
-
-    def _may_be_async(self, operation: Operation) -> bool:
-        is_plain = (
-            isinstance(operation, Set) and operation.min_replicas < 2 and not is_read_modify_write(operation)
-        )
-        return is_plain and self._shard.namespaces.of(operation.key).is_async
+        return then(self.commit(budget, changes), partial(_complete_writes, versions, errors))
 
     def _needs_confirmation(self, operation: Operation, result: Result) -> bool:
         if self._ownership.is_strict(operation.key):

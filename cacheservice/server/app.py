@@ -42,6 +42,7 @@ from cacheservice.server.founding import reason_to_wait
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
     access_of,
+    log_deprecated_settings,
     log_strict_requirements,
     namespaces_of,
     node_config,
@@ -137,6 +138,7 @@ class NodeServer:
         settings = self._settings
         clock = self._clock
         address = await self._bind()
+        log_deprecated_settings(settings)
         log_strict_requirements(settings)
         local = Member(
             settings.node_id,

@@ -166,7 +166,7 @@ class NamespaceSettings(LoadSettings):
     consistency: Consistency | None = None
     """Whether the namespace is linearizable and never evicts; by default as for the rest of the node."""
     replication: Replication | None = None
-    """When writes are acknowledged; by default as for the rest of the node."""
+    """Deprecated and ignored: every write waits for its replicas."""
     journal: Journaling | None = None
     """When writes are on the disk; by default as for the rest of the node."""
     compression: Compressing | None = None
@@ -269,14 +269,13 @@ class Settings(LoadSettings, BaseSettings):
     trained for each namespace, if that saves at least a quarter. Reads and writes then take more CPU time."""
     consistency: Consistency = "default"
     """With strict, all operations on a key are linearizable, nodes without a majority refuse them, and writes
-    are refused instead of evicting entries. Needs three failure domains. Implies replication all and, with a
-    data_dir, journal write. Must be the same on all nodes."""
+    are refused instead of evicting entries. Needs three failure domains. With a data_dir, implies journal
+    write. Must be the same on all nodes."""
     replication_factor: Annotated[int, Field(ge=1, le=5)] = 2
     """Number of nodes that hold each entry. While nodes have different values, as during a rolling update,
     the highest one applies."""
     replication: Replication = "all"
-    """When a write is acknowledged: with all, once the primary and every live replica have it; with async,
-    once the primary has it. Only plain sets without min_replicas can be asynchronous."""
+    """Deprecated and ignored: every write waits for its replicas."""
     min_members: Annotated[int, Field(ge=0, le=10_000)] = 0
     """Minimum number of nodes in the ring for writes. With fewer, writes are refused, as in both halves
     of an evenly split cluster."""
@@ -505,8 +504,6 @@ def _check_strict(settings: Settings) -> None:
         own = settings.namespaces[name] if name else settings
         prefix = f"namespaces.{name}." if name else ""
         conflict = "contradicts consistency = 'strict', which"
-        if own.replication == "async":
-            raise ValueError(f"{prefix}replication = 'async' {conflict} waits for the replicas")
         # For the node as a whole, "none" is the default.
         if settings.data_dir and own.journal not in ("write", None if name else "none"):
             raise ValueError(f"{prefix}journal = {own.journal!r} {conflict} journals every write")

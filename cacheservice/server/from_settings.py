@@ -97,6 +97,15 @@ def log_strict_requirements(settings: Settings) -> None:
         _log.warning("strict consistency (%s) needs a data_dir to survive the loss of a majority", names)
 
 
+def log_deprecated_settings(settings: Settings) -> None:
+    """Warns of settings that are accepted only so that existing deployments still start."""
+    if "async" in (settings.replication, *(each.replication for each in settings.namespaces.values())):
+        _log.warning(
+            'replication = "async" no longer has an effect: it could bring replaced values back after a '
+            "crash, and gained no throughput. Every write waits for its replicas; remove the setting"
+        )
+
+
 def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
     is_strict = (settings.consistency or node.consistency) == "strict"
     journal = "write" if is_strict and node.data_dir else settings.journal or node.journal
@@ -111,8 +120,6 @@ def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),
         max_loads_per_second=settings.max_loads_per_second,
-        is_async=not (is_strict or journal == "write")
-        and (settings.replication or node.replication) == "async",
         journal=JournalMode[journal.upper()],
         is_compressed=(settings.compression or node.compression) == "dictionary",
         is_strict=is_strict,

@@ -109,7 +109,7 @@ class Reconciliation:
     @property
     def is_pending(self) -> bool:
         """Whether this node has writes to offer. They must not be overwritten or dropped until then."""
-        return self._diverged_at > 0 or len(self._replicator.stranded) > 0
+        return self._diverged_at > 0
 
     @property
     def has_gap(self) -> bool:
@@ -139,8 +139,7 @@ class Reconciliation:
 
     async def deliver(self, *, is_restoring: bool) -> None:
         """Offers the pending writes. Call it until none `is_pending`. Raises PeerUnreachable or NotReady."""
-        forked, stranded = self._replicator.forked, self._replicator.stranded
-        await self._offer_keys(stranded)
+        forked = self._replicator.forked
         if since := self._diverged_at:
             await self._offer_keys(forked)
             # The list of keys may be incomplete. Volatile entries are dropped then, but journaled ones stay.

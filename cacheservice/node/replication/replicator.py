@@ -37,9 +37,7 @@ MIN_CHECK_MS: Final = 10
 class _Write:
     """Changes that wait for their replicas."""
 
-    def __init__(
-        self, changes: Sequence[Change], began: int, late_at: int, deadline: int, is_async: bool
-    ) -> None:
+    def __init__(self, changes: Sequence[Change], began: int, late_at: int, deadline: int) -> None:
         self.changes = changes
         self.original = changes
         """The changes as they were made. `changes` has the keys' later states once the term has changed."""
@@ -47,11 +45,10 @@ class _Write:
         self.began = began
         self.late_at = late_at
         self.deadline = deadline
-        self.is_async = is_async
         self.acks: Acks = [1] * len(changes)
         self.requests: dict[str, asyncio.Future[list[int]]] = {}
         """The request to each replica that has not confirmed the changes in this term."""
-        self.waits = None if is_async else CALL_WAITS.get()
+        self.waits = CALL_WAITS.get()
         self.done: asyncio.Future[Acks] = asyncio.get_running_loop().create_future()
 
 
@@ -77,9 +74,7 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = Hints(MAX_FORKED_BYTES)
         """Keys that this node has written without a majority, as their primary or as a replica."""
-        self.stranded = Hints()
-        """Keys of asynchronous writes that this node acknowledged while it was being excluded."""
-        self.bytes_in_flight = 0
+        self._bytes_in_flight = 0
         self._shard = shard
         self._clock = clock
         self._transport = transport
@@ -96,18 +91,13 @@ class Replicator:
     def writes_in_flight(self) -> int:
         return len(self._writes)
 
-    def replicate(
-        self, changes: Sequence[Change], timeout_ms: int, is_async: bool = False
-    ) -> asyncio.Future[Acks]:
-        """Replicates changes that this node has just made as the primary. Completes within `timeout_ms`.
-
-        `is_async` means that they were acknowledged already.
-        """
+    def replicate(self, changes: Sequence[Change], timeout_ms: int) -> asyncio.Future[Acks]:
+        """Replicates changes that this node has just made as the primary. Completes within `timeout_ms`."""
         now = self._clock.now_ms()
         late_ms = max(MIN_FAILURE_WAIT_MS, attempt_ms(timeout_ms, self._timeout_ms))
-        write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10, is_async)
+        write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10)
         self._writes[write] = None
-        self.bytes_in_flight += write.size
+        self._bytes_in_flight += write.size
         if write.waits is not None:
             write.waits.begin(REPLICAS)
         self._start(write)
@@ -163,7 +153,7 @@ class Replicator:
 
     def _send(self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]) -> None:
         term = self._ownership.term
-        timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self.bytes_in_flight)
+        timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self._bytes_in_flight)
         sent = self._transport.replicate(node_id, changes, term=term, timeout_ms=timeout_ms)
         request = write.requests[node_id] = (
             sent if isinstance(sent, asyncio.Future) else asyncio.create_task(sent)
@@ -230,16 +220,13 @@ class Replicator:
             self._fail(write, row, TooFewReplicas(reason))
 
     def _fail(self, write: _Write, row: int, error: CacheServiceError) -> None:
-        key = write.changes[row].key
         write.acks[row] = error
         self.failures += 1
-        self.hints.add(key)
-        if write.is_async:
-            self.stranded.add(key, write.began)
+        self.hints.add(write.changes[row].key)
 
     def _finish(self, write: _Write) -> None:
         del self._writes[write]
-        self.bytes_in_flight -= write.size
+        self._bytes_in_flight -= write.size
         write.requests = {}
         if self._ownership.is_minority:
             for change in write.original:

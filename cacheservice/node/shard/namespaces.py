@@ -54,8 +54,6 @@ class NamespacePolicy:
     """Time for which a value is not loaded again after its load has failed twice in a row."""
     max_loads_per_second: float = 0
     """Maximum number of values that callers may begin to load in a second, on all nodes together."""
-    is_async: bool = False
-    """Whether writes are acknowledged before the replicas have them."""
     journal: JournalMode = JournalMode.NONE
     is_compressed: bool = False
     """Whether values are compressed with a dictionary if that saves enough."""
@@ -67,11 +65,6 @@ class NamespacePolicy:
         if self.is_strict:
             return Guarantee.STRICT
         return Guarantee.DURABLE if self.journal is JournalMode.WRITE else Guarantee.VOLATILE
-
-    @property
-    def spreads_hot_reads(self) -> bool:
-        """Whether clients are told to read hot keys from replicas too."""
-        return not (self.is_async or self.is_strict)
 
     def ttl_ms(self, asked_ms: int, draw: float) -> int:
         """Returns the time to live for a write with `asked_ms` (0: none); `draw` is random, 0 to 1."""
@@ -101,11 +94,6 @@ class Namespaces:
             (name, each.guarantee.value) for name, each in self.by_name.items() if each.guarantee != default
         ]
         return crc32(ascii((default.value, sorted(others))).encode())
-
-    @property
-    def any_async(self) -> bool:
-        """Whether any namespace acknowledges writes before the replicas have them."""
-        return self.default.is_async or any(policy.is_async for policy in self.by_name.values())
 
     @property
     def any_strict(self) -> bool:

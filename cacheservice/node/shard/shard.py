@@ -174,7 +174,7 @@ class Shard:
             max_collection_bytes,
             lambda key, ttl, now: self._expiry_times(key, ttl, 0, now)[0],
         )
-        self._hot = HotKeyDetector(clock.now_ms(), lambda key: namespaces.of(key).spreads_hot_reads)
+        self._hot = HotKeyDetector(clock.now_ms(), lambda key: not namespaces.of(key).is_strict)
         self._hourly_reads = HourlyReads(clock.now_ms())
         self._traffic = Traffic(namespaces.by_name, random, clock.now_ms(), self._hot, self._hourly_reads)
 

@@ -1,4 +1,4 @@
-"""A primary that is deposed, lacks members, or replicates asynchronously."""
+"""A primary that is deposed or lacks members."""
 
 from __future__ import annotations
 
@@ -11,15 +11,12 @@ from cacheservice.errors import NotReady, OutcomeUnknown, TooFewMembers
 from cacheservice.node.cluster.agreement import LEASE_MS
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.operations import Delete, Get, Increment, Set
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from tests.unit.node.cluster import Cluster, key_owned_by, keys_owned_by
+from tests.unit.node.cluster import Cluster, key_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 KEY = key_owned_by("n2", "n3")
-ASYNC_KEY = keys_owned_by("n2", "n3", prefix="async:")[0]
-NAMESPACES = Namespaces(by_name={"async": NamespacePolicy(is_async=True)})
 
 
 async def test_a_deposed_primary_acknowledges_nothing(cluster: Cluster) -> None:
@@ -50,33 +47,6 @@ async def test_with_too_few_members_writes_and_leases_are_refused_but_not_reads(
     for result in await cluster.execute("n2", Set(KEY, b"w"), Delete(KEY), Increment(KEY), miss):
         assert isinstance(result, TooFewMembers)
         assert result.metadata == {"members": "3", "min_members": "4"}
-
-
-async def test_only_plain_writes_of_an_asynchronous_namespace_skip_the_wait() -> None:
-    cluster = await Cluster(namespaces=NAMESPACES).start()
-    assert (await cluster.write("n2", ASYNC_KEY, b"v")).replicas == 1
-    assert cluster.holders(ASYNC_KEY) == {"n2"}
-    await cluster.until(lambda: cluster.holders(ASYNC_KEY) == {"n2", "n3"})
-    assert (await cluster.write("n2", KEY, b"v")).replicas == 2
-    assert (await cluster.write("n2", ASYNC_KEY, b"v", min_replicas=2)).replicas == 2
-    assert (await cluster.write("n2", ASYNC_KEY, b"v", if_present=True)).replicas == 2
-    await cluster.one("n2", Delete(ASYNC_KEY))
-    assert cluster.holders(ASYNC_KEY) == set()
-
-
-@pytest.mark.parametrize("writers", [("n2",), ("n2", "n3"), ("n3", "n2")])
-async def test_an_asynchronous_write_of_a_deposed_primary_counts_if_it_is_the_latest(
-    writers: tuple[str, ...],
-) -> None:
-    cluster = await Cluster(namespaces=NAMESPACES).start()
-    await cluster.write("n2", ASYNC_KEY, b"old", min_replicas=2)
-    await cluster.exclude("n2")
-    for name in writers:
-        await cluster.write(name, ASYNC_KEY, name.encode())
-        await asyncio.sleep(0.01)
-    await cluster.heal()
-    for name in ("n2", "n3"):
-        assert (await cluster.read(name, ASYNC_KEY, nearest=True)).value == writers[-1].encode()
 
 
 def test_an_attempt_has_half_of_the_time_that_is_left() -> None:

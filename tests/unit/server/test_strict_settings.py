@@ -14,10 +14,10 @@ LOCKS: Any = {"lock": {"consistency": "strict"}}
 
 
 def test_strict_overrides_what_a_namespace_inherits(tmp_path: Path) -> None:
-    namespaces = namespaces_of(Settings(replication="async", data_dir=tmp_path, namespaces=LOCKS))
+    namespaces = namespaces_of(Settings(journal="second", data_dir=tmp_path, namespaces=LOCKS))
     strict, other = namespaces.of("lock:a"), namespaces.of("a")
-    assert (strict.is_strict, strict.is_async, strict.journal) == (True, False, JournalMode.WRITE)
-    assert (other.is_strict, other.is_async, other.journal) == (False, True, JournalMode.NONE)
+    assert (strict.is_strict, strict.journal) == (True, JournalMode.WRITE)
+    assert (other.is_strict, other.journal) == (False, JournalMode.SECOND)
 
 
 def test_a_namespace_that_differs_from_the_node_gets_a_share() -> None:
@@ -32,10 +32,8 @@ def test_a_namespace_that_differs_from_the_node_gets_a_share() -> None:
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"replication": "async"}, "replication = 'async' contradicts"),
         ({"journal": "second"}, "journal = 'second' contradicts"),
         ({"snapshot_seconds": 0}, "'strict' with a data_dir needs snapshot_seconds"),
-        ({"namespaces": {"a": {"replication": "async"}}}, "namespaces.a.replication"),
         ({"namespaces": {"a": {"journal": "none"}}}, "namespaces.a.journal"),
         ({"namespaces": {"a": {"policy": "lfu", "share": 0.5}}}, "never evicts"),
     ],

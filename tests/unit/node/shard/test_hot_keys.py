@@ -182,12 +182,12 @@ def test_a_key_that_is_not_there_is_not_told_to_be_hot(at: HotShard) -> None:
     assert at.shard.get(Get("a")).hot_ms == 0
 
 
-def test_a_key_whose_other_owners_are_told_later_is_not_told_to_be_hot() -> None:
-    at = HotShard(Namespaces(by_name={"later": NamespacePolicy(is_async=True)}))
-    at.shard.set_many([("later:a", b"v", 0, 0)], with_changes=False)
-    at.heat("later:a")
-    assert hot_of(at.shard.get_many(["later:a"])) == ((), 0)
-    assert at.shard.hot_keys(1)[0][0] == "later:a"
+def test_a_strict_key_is_not_told_to_be_hot() -> None:
+    at = HotShard(Namespaces(by_name={"lock": NamespacePolicy(is_strict=True)}))
+    at.shard.set_many([("lock:a", b"v", 0, 0)], with_changes=False)
+    at.heat("lock:a")
+    assert hot_of(at.shard.get_many(["lock:a"])) == ((), 0)
+    assert at.shard.hot_keys(1)[0][0] == "lock:a"
 
 
 @pytest.mark.slow
