@@ -351,7 +351,7 @@ class Agreement:
             self._ping(node_id)
         # Events start most proposals. This retry is rarer in large clusters, where each node makes it.
         if tick % (1 + len(known) // 8) == 0:
-            if known - members - self.unreachable.keys() or self._ownership.configuration.has_rivals:
+            if known - members - self.unreachable.keys() or self._ownership.configuration.may_be_split:
                 self._needs_review.set()
             self.reconsider()
         # A placement may lack its quorum only because disks were slow or full. Their recovery is no event.
@@ -552,7 +552,7 @@ class Agreement:
             promised.latest().term != survey.latest().term
             and choose_participants(promised, self._node_id) != participants
         ):
-            return False  # A rival was faster, and may have excluded one of these participants.
+            return False  # Another proposer was faster, and may have excluded one of these participants.
         proposal = successor(promised, participants, ballot)
         if proposal is None:
             return False

@@ -152,7 +152,7 @@ class Configuration:
         return all(seat.joined for seat in self.seats.values())
 
     @property
-    def has_rivals(self) -> bool:
+    def may_be_split(self) -> bool:
         """Whether absent nodes may be serving separately."""
         return bool(self.term and (self.volatile.rivals or self.volatile.is_contested))
 

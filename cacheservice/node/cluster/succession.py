@@ -184,6 +184,7 @@ class _Succession:
         """The participants that have not restarted since the last configuration."""
         self._is_cold = all(self._present[node_id].place is None for node_id in self._running)
         """Whether the whole cluster is restarting, so that snapshots are the best copies there are."""
+        self._rivals: Voters = self._find_rivals() if last.term else frozenset()
 
     def configuration(self) -> Configuration | None:
         last, term = self._last, self._term
@@ -195,8 +196,7 @@ class _Succession:
         quorums = {guarantee: self._quorum(guarantee, placed) for guarantee, placed in before.items()}
         live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
         diverged = {node_id for node_id, status in self._present.items() if _has_diverged(status, live)}
-        rivals = self._find_rivals()
-        is_outdated = self._is_any_lost(rivals, quorums[Guarantee.VOLATILE]) or any(
+        is_outdated = self._is_any_rival_lost(quorums[Guarantee.VOLATILE]) or any(
             _has_unlisted_writes(node_id, status, last.volatile) or self._outlived_snapshots(node_id)
             for node_id, status in self._present.items()
         )
@@ -205,7 +205,7 @@ class _Succession:
         target = self._target(seats)
         if Guarantee.VOLATILE not in live or not target:
             return None
-        volatile = replace(live[Guarantee.VOLATILE], rivals=rivals)
+        volatile = replace(live[Guarantee.VOLATILE], rivals=self._rivals)
         live[Guarantee.VOLATILE] = (
             replace(volatile, disks={}, rivals=frozenset()) if is_outdated else volatile
         )
@@ -301,7 +301,7 @@ class _Succession:
             )
             return _Quorum.SURVIVORS if is_forced else _Quorum.MAJORITY
         silent = len(absent - self._survey.stopped)
-        is_informed = not any(map(self._has_gone_on, self._find_rivals()))
+        is_informed = not any(map(self._has_gone_on, self._rivals))
         continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
         if guarantee is Guarantee.VOLATILE:
             # A silent majority may be serving, and would never hear of these nodes' writes if they stopped.
@@ -374,7 +374,7 @@ class _Succession:
         counts = rival not in self._last.volatile.rivals or rival[0] in self._survey.stopped
         return counts and bool(lifelines) and all(each.has_gone_on for each in lifelines)
 
-    def _is_any_lost(self, rivals: Voters, quorum: _Quorum) -> bool:
+    def _is_any_rival_lost(self, quorum: _Quorum) -> bool:
         """Whether the participants must do without the writes of a rival, because it is gone or replaced."""
         has_newcomers = not self._present.keys() <= dict(self._last.volatile.voters[-1]).keys()
         is_outage_over = has_newcomers or quorum is _Quorum.MAJORITY
@@ -389,7 +389,7 @@ class _Succession:
             self._has_gone_on(rival)
             or self._is_disk_gone(Guarantee.VOLATILE, *rival)
             or is_given_up(rival[0])
-            for rival in rivals
+            for rival in self._rivals
         )
 
     def _outlived_snapshots(self, node_id: str) -> bool:

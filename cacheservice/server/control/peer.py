@@ -93,8 +93,7 @@ class PeerServicer:
     async def Lifeline(self, request: peer_pb2.LifelineRequest, context: Context) -> None:
         observer, agreement = request.header.from_node, self._node.agreement
         self._access.check_sender(context, observer)
-        request.header.ring_epoch = self._node.ring_epoch()  # A lifeline does not depend on the ring.
-        self.requests.check(request.header)
+        self.requests.check_recipient(request.header)
 
         async def send(has_gone_on: bool) -> None:
             response = peer_pb2.LifelineResponse(

@@ -143,12 +143,16 @@ class PeerExchange:
 
     def check(self, header: peer_pb2.PeerHeader) -> None:
         """Refuses a request meant for another cluster or node, and gossips with a peer whose ring differs."""
+        self.check_recipient(header)
+        if header.ring_epoch != self._ownership.ring_epoch():
+            self._gossip.peer_differs(header.from_node)
+
+    def check_recipient(self, header: peer_pb2.PeerHeader) -> None:
+        """Refuses a request meant for another cluster or node."""
         if header.cluster_id != self._cluster_id:
             raise ClusterIdMismatch.of(self._cluster_id, header.cluster_id)
         if header.to_node != self._node_id:
             raise NodeIdMismatch.of(self._node_id, header.to_node)
-        if header.ring_epoch != self._ownership.ring_epoch():
-            self._gossip.peer_differs(header.from_node)
 
     def _begin_owned(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
         """Executes forwarded columns, or responds with WrongOwner unless this node is their primary."""
