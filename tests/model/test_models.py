@@ -29,6 +29,7 @@ def verify(folder: Path, model: str, defines: str, optimization: str) -> str:
     ("model", "bounds"),
     [
         ("agreement", "TERMS=3"),
+        ("lifelines", ""),
         ("replication", "NODES=3 COPIES=2 WRITES=2 FAULTS=2"),
         ("replication", "NODES=4 COPIES=3 WRITES=2 FAULTS=1 JOINING=1"),
     ],
@@ -47,6 +48,9 @@ def test_no_reachable_state_has_an_anomaly(tmp_path: Path, model: str, bounds: s
         ("agreement", "NO_JOINT_VOTERS"),
         ("agreement", "NO_PROMISE"),
         ("agreement", "NO_DISK_IDENTITY"),
+        ("lifelines", "NO_LIFELINE"),
+        ("lifelines", "NO_CLOSED_PORT"),
+        ("lifelines", "NO_ANNOUNCEMENT"),
         ("replication", "NO_FENCING ANOMALIES=LOST_UPDATE FAULTS=1"),
         ("replication", "NO_RANKS ANOMALIES=LOST_UPDATE FAULTS=1"),
         ("replication", "NO_ABSENCE ANOMALIES=RESURRECTION FAULTS=1 WRITES=1"),
