@@ -20,6 +20,8 @@ MAX_COLLECTION_ELEMENTS: Final = 100_000
 """Maximum number of members, fields or elements of a collection. Some operations look at each of them."""
 MAX_TTL_SECONDS: Final = 315_360_000.0
 """Maximum time to live: ten years."""
+MAX_ATTEMPT_SECONDS: Final = 10.0
+"""Time after which an attempt to write expires. A node keeps the record of its retry for at least as long."""
 
 MAX_COMBINED: Final = 1_000
 """Maximum number of rows in a message that combines the requests of several callers."""

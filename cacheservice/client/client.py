@@ -1306,8 +1306,8 @@ class Client(Generic[Value]):
         call, timeout = UnaryOperation(operation), self._timeout + extra_seconds
         deadline = asyncio.get_running_loop().time() + timeout
         try:
-            if not kind.idempotent:
-                return await self.nodes.call_once(call.send, timeout, first)
+            if kind is not LookupBatch:
+                return await self.nodes.write(call.send, timeout, first, idempotent=kind.idempotent)
             return await self._call(call.send, idempotent=True, first=first, extra_seconds=extra_seconds)
         except (asyncio.CancelledError, CacheServiceError) as error:
             is_settled = isinstance(error, CacheServiceError) and not (
@@ -1361,6 +1361,7 @@ class Client(Generic[Value]):
         """Returns the seconds waited. Raises DeadlineExceeded after the timeout plus `extra_seconds`."""
         self._bind_loop(loop := asyncio.get_running_loop())
         began, waited = loop.time(), 0.0
+        await asyncio.sleep(0)  # A call that has just been cancelled must first record its attempt.
         while self._opened is not None and is_blocked(self._opened):
             await asyncio.sleep(CHECK_SECONDS)
             if (waited := loop.time() - began) >= self._timeout + extra_seconds:

@@ -32,7 +32,7 @@ from cacheservice.errors import (
     Unavailable,
     WrongOwner,
 )
-from cacheservice.limits import MAX_TRACES
+from cacheservice.limits import MAX_ATTEMPT_SECONDS, MAX_TRACES
 from cacheservice.otel import TracedFuture
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
@@ -123,6 +123,11 @@ class Batch(ABC):
         return self.deadline, self.failover_at
 
     @property
+    def expires_at(self) -> float:
+        """The event loop's time after which no node executes the last attempt of a write."""
+        return min(self.failover_at, self.sent_at + MAX_ATTEMPT_SECONDS)
+
+    @property
     def changed(self) -> Sequence[str]:
         """Keys that the batch writes or deletes."""
         return ()
@@ -171,7 +176,7 @@ class Batch(ABC):
         if self.request_id:
             request.attempt.request_id = self.request_id
             if self.maybe_executed:
-                request.attempt.retry_window_ms = _window_ms(self.failover_at - self.first_sent_at)
+                request.attempt.retry_window_ms = _window_ms(self.expires_at - self.first_sent_at)
             if self.offsets:
                 request.request_offsets.extend(self.offsets)
         self._fill(request)

@@ -39,8 +39,6 @@ from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
 
-MAX_ATTEMPT_SECONDS = 10.0
-"""Time after which an attempt to write expires. A node keeps the record of its retry for at least as long."""
 SINGLE_NODE_WINDOW: Final = 2
 """Maximum number of combined batches in flight if there is only one node. More would only be smaller."""
 READ_WINDOW: Final = 3
@@ -442,8 +440,7 @@ class NodeStream:
             own = request.more.add() if number else request
             batch.fill(own, first + number, left_ms)
             if batch.changed:
-                expires_at = min(batch.failover_at, batch.sent_at + MAX_ATTEMPT_SECONDS)
-                own.deadline_ms = call.clock.deadline_ms(expires_at)
+                own.deadline_ms = call.clock.deadline_ms(batch.expires_at)
             if self._is_traced:
                 own.traceparents.extend(batch.traces())
         return request

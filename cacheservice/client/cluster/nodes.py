@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from math import inf
 from typing import TypeVar
 from urllib.parse import quote
 
@@ -22,6 +23,7 @@ from cacheservice.errors import (
     TooFewReplicas,
     Unavailable,
 )
+from cacheservice.limits import MAX_ATTEMPT_SECONDS
 from cacheservice.otel import sdk
 from cacheservice.rpc.channel import CallFailed, ConnectFailed, encode_headers
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
@@ -111,6 +113,7 @@ class Nodes:
         idempotent: bool,
         timeout: float | None = None,
         first: str | None = None,
+        max_attempt: float = inf,
     ) -> Response:
         """Calls `rpc`, with a node's stubs and a timeout in seconds, on one node after another.
 
@@ -119,26 +122,30 @@ class Nodes:
         certainly not executed; otherwise OutcomeUnknown says that it may have been.
 
         When all addresses have failed, they are tried again, as for batches: one may be that of a load
-        balancer, which then leads to another node. `_max_rounds` says how often.
+        balancer, which then leads to another node. `_max_rounds` says how often. Attempts expire after
+        `max_attempt` seconds, and are then repeated as often as fits into the timeout.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + (self._timeout if timeout is None else timeout)
+        timeout = self._timeout if timeout is None else timeout
+        deadline = loop.time() + timeout
         untried = self._attempt_order(loop.time(), first)
         rounds = 0
         while True:
             address = untried.pop(0)
             left = deadline - loop.time()
-            attempt = left / 2 if untried and idempotent else left
+            attempt = min(max_attempt, left / 2 if untried and idempotent else left)
             try:
                 node = self.at(address)
                 await node.connect(left / 2 if untried else left)
                 return await rpc(node, min(attempt, deadline - loop.time()))
             except CallFailed as failure:
                 error, maybe_executed = error_of(failure)
+                max_rounds: float = _max_rounds(failure, error, maybe_executed=maybe_executed)
                 if type(error) is DeadlineExceeded:
+                    max_rounds = max(max_rounds, timeout / max_attempt - 1)
                     error = DeadlineExceeded(f"{address} did not answer within {attempt:.2g} s")
                     self.probe()
-                if not untried and rounds < _max_rounds(failure, error, maybe_executed=maybe_executed):
+                if not untried and rounds < max_rounds:
                     rounds += 1
                     untried = self._attempt_order(loop.time(), first)
             no_response = type(error) in NO_RESPONSE
@@ -154,16 +161,27 @@ class Nodes:
             if is_final or not untried or loop.time() >= deadline:
                 raise error
 
-    async def call_once(
-        self, rpc: Callable[[NodeStubs, float], Awaitable[Response]], timeout: float, first: str
+    async def write(
+        self,
+        rpc: Callable[[NodeStubs, float], Awaitable[Response]],
+        timeout: float,
+        first: str,
+        *,
+        idempotent: bool,
     ) -> Response:
-        """Like `call`, for a non-idempotent write with a request id: retries until the outcome is known."""
+        """Like `call`, for a write with a request id.
+
+        Unless it is `idempotent`, it is retried until its outcome is known.
+        """
+        call = partial(self.call, rpc, idempotent=idempotent, first=first, max_attempt=MAX_ATTEMPT_SECONDS)
+        if idempotent:
+            return await call(timeout=timeout)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         unknown: OutcomeUnknown | None = None
         while True:
             try:
-                return await self.call(rpc, idempotent=False, timeout=deadline - loop.time(), first=first)
+                return await call(timeout=deadline - loop.time())
             except OutcomeUnknown as error:
                 unknown = error
             except CacheServiceError as error:

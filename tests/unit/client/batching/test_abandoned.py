@@ -10,7 +10,7 @@ from math import inf
 from typing import Any
 
 import pytest
-from google.rpc.code_pb2 import UNAVAILABLE
+from google.rpc.code_pb2 import DEADLINE_EXCEEDED, UNAVAILABLE
 
 from cacheservice.address import split_address
 from cacheservice.client import Client
@@ -67,6 +67,36 @@ async def test_an_attempt_expires_before_the_record_of_its_retry(
     await cache.set("k", b"retried")
     attempt = pb.ExchangeRequest.FromString(message_with(b"retried", relay.cut_data[0]))
     assert 0 < attempt.deadline_ms <= clock_ms() + PINNED_MS
+
+
+async def test_a_unary_attempt_expires_as_early_and_is_repeated(
+    stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache = await connect([address_of(await started(stack, max_value_bytes=2 * MAX_ON_STREAM))], 600)
+    deadlines: list[int] = []
+    send = Channel._call_unary
+
+    async def expires_twice(channel: Channel, head: bytes, request: bytes, timeout: float | None) -> bytes:
+        if found := re.search(CLOCK_ID.encode() + rb"=(\d+)", head):
+            deadlines.append(int(found[1]))
+            if len(deadlines) <= 2:
+                raise CallFailed(CallStatus(DEADLINE_EXCEEDED, "expired"))
+        return await send(channel, head, request, timeout)
+
+    monkeypatch.setattr(Channel, "_call_unary", expires_twice)
+    await cache.set("k", bytes(MAX_ON_STREAM + 1))
+    assert max(deadlines) <= clock_ms() + PINNED_MS
+
+
+async def test_a_retry_is_dated_by_its_attempt_whatever_the_timeout(
+    stack: AsyncExitStack, connect: Connect
+) -> None:
+    relay = await Relay.start(split_address(address_of(await started(stack)))[1], stack)
+    cache = await connect([f"127.0.0.1:{relay.port}"], routing="proxy", timeout=3_600)
+    relay.cuts, relay.cuts_at = 2, b"retried"
+    await asyncio.gather(cache.set("k", b"retried"), return_exceptions=True)
+    retry = pb.ExchangeRequest.FromString(message_with(b"retried", relay.cut_data[1]))
+    assert PINNED_MS <= retry.attempt.retry_window_ms < 600_000
 
 
 def message_with(value: bytes, frames: bytes) -> bytes:
@@ -136,14 +166,19 @@ async def test_an_attempt_on_a_broken_connection_does_not_undo_a_later_write(
     await cache.set("k", b"later")
     first_attempt = message_with(b"abandoned", relay.cut_data[0])
     for address in cluster.addresses:
-        responses = asyncio.Queue[bytes]()
-        call = await node_connector(1 << 20, None).open_pipeline(
-            address, EXCHANGE, responses.put_nowait, lambda: None, 20
-        )
-        stack.push_async_callback(call.close)
-        call.stream.send(first_attempt)
-        await responses.get()
+        await replay(stack, address, first_attempt)
         assert await cache.get("k") == b"later"
+
+
+async def replay(stack: AsyncExitStack, address: str, message: bytes) -> None:
+    """Delivers a message of an Exchange stream to a node, and waits for the response."""
+    responses = asyncio.Queue[bytes]()
+    call = await node_connector(1 << 20, None).open_pipeline(
+        address, EXCHANGE, responses.put_nowait, lambda: None, 20
+    )
+    stack.push_async_callback(call.close)
+    call.stream.send(message)
+    await responses.get()
 
 
 class DelayedCall:
@@ -211,6 +246,47 @@ async def test_an_abandoned_call_without_a_request_id_is_not_overtaken(
     if disconnects:
         cache._router().abandoned.expire(inf)
     await later
+
+
+removals = pytest.mark.parametrize(
+    "remove",
+    [
+        lambda cache: cache.invalidate_prefix("k"),
+        lambda cache: cache.invalidate_tag("t"),
+        lambda cache: cache.flush_all(),
+        lambda cache: cache.delete_many(["k", "other"]),
+    ],
+    ids=["prefix", "tag", "flush", "delete_many"],
+)
+
+
+@removals
+@pytest.mark.parametrize("cuts", [1, 2], ids=["retried", "revoked"])
+async def test_an_attempt_on_a_broken_connection_does_not_undo_a_removal(
+    stack: AsyncExitStack, connect: Connect, cuts: int, remove: Call
+) -> None:
+    address = address_of(await started(stack))
+    relay = await Relay.start(split_address(address)[1], stack)
+    cache = await connect([f"127.0.0.1:{relay.port}"], routing="proxy")
+    relay.cuts, relay.cuts_at = cuts, b"abandoned"
+    await asyncio.gather(cache.set("k", b"abandoned", tags=["t"]), return_exceptions=True)
+    await remove(cache)
+    await replay(stack, address, message_with(b"abandoned", relay.cut_data[0]))
+    assert await cache.get("k") is None
+
+
+@removals
+async def test_a_unary_write_that_was_just_cancelled_does_not_undo_a_removal(
+    stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch, remove: Call
+) -> None:
+    cache = await connect([address_of(await started(stack, max_value_bytes=2 * MAX_ON_STREAM))])
+    delayed = DelayedCall(monkeypatch)
+    cancelled = asyncio.create_task(cache.set("k", bytes(MAX_ON_STREAM + 1), tags=["t"]))
+    await until(lambda: delayed.held)
+    cancelled.cancel()
+    await remove(cache)
+    await delayed.deliver()
+    assert not await cache.delete("k")
 
 
 async def test_a_unary_write_is_revoked_whatever_error_its_retry_got(

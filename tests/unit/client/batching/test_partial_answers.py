@@ -143,6 +143,7 @@ async def test_large_values_share_the_timeout_of_their_call(
 ) -> None:
     """Each has an rpc of its own."""
     monkeypatch.setattr("cacheservice.rpc.http2.protocol.KEEPALIVE_SECONDS", 3_600)
+    monkeypatch.setattr("cacheservice.client.cluster.nodes.MAX_ATTEMPT_SECONDS", 3_600)
     left: list[float] = []
 
     class Slow(ScriptedNode):
