@@ -4,6 +4,7 @@ After RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Lat
 expire instead of being acknowledged. A node therefore tracks since when its records are complete, and refuses
 a retry whose first attempt is older. A first attempt that its retry has overtaken cannot be recognized,
 so the records of retries are pinned: they are evicted last, and further retries are refused instead.
+A replica cannot refuse them. If it has to evict one, it refuses writes until the first attempt has expired.
 
 A key's records belong to its state, and travel in `Change.completions`, in one of two forms:
 
@@ -11,7 +12,7 @@ A key's records belong to its state, and travel in `Change.completions`, in one 
     a copy     all records of the key
 
 A replica whose last record is not the preceding one has missed a write, or holds one that was rolled back. It
-drops its records, and is incomplete for that key until it gets a copy.
+drops its records, and is incomplete for that key until it gets a copy. It keeps only the ids of retries.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from zlib import crc32
 
 from mypy_extensions import mypyc_attr
 
-from cacheservice.errors import InvalidArgument, Overloaded
+from cacheservice.errors import InvalidArgument, OutcomeUnknown, Overloaded
+from cacheservice.limits import MAX_ATTEMPT_SECONDS
 from cacheservice.node.budgets import Budgets, text_bytes
 from cacheservice.node.operations import (
     CollectionOutcome,
@@ -50,7 +52,7 @@ from cacheservice.node.operations import (
 )
 
 RETENTION_MS: Final = 60_000
-PINNED_MS: Final = 10_000
+PINNED_MS: Final = round(MAX_ATTEMPT_SECONDS * 1_000)
 """Minimum time for which a primary keeps the record of a retry, whose first attempt may still arrive."""
 MAX_COMPLETION_BYTES: Final = 32 << 20
 MAX_COPY_BYTES: Final = 1 << 20
@@ -63,6 +65,8 @@ _NEVER: Final = -(1 << 60)
 _UPDATE: Final = 1
 _COPY: Final = 2
 _LOWER_CASE: Final = ord("a")
+_UNKNOWN: Final = b"X"
+"""The kind of a retry's result that may no longer be true. Its record only stops other attempts."""
 _HEADER: Final = Struct("<BQQIQ")
 """Form, last serial number, preceding serial number, age in ms of the newest omitted record, request id."""
 _HEADER_BYTES: Final = 29
@@ -137,6 +141,8 @@ class Completions:
 
         So one application's load does not fail another's retries.
         """
+        self.refuses_until: dict[str, int] = {}
+        """By application's key prefix, the time (ms) until which an evicted record was to stay pinned."""
 
     def result(self, key: str, request_id: int) -> bytes | None:
         """Returns the recorded result of a request, if any."""
@@ -150,7 +156,12 @@ class Completions:
             for row, key in enumerate(keys):
                 if key in self.retried and (not request_ids or self.result(key, request_ids[row])):
                     return True
-        return False
+        return len(self.refuses_until) > 0
+
+    def admit_write(self, key: str, now: int) -> None:
+        """Raises Overloaded if a write may be the first attempt of a retry whose record was evicted."""
+        if now < self.refuses_until.get(self._budgets.accounts.prefix_of(key), _NEVER):
+            raise Overloaded("too many writes were retried at once", resource=self._budget.resource)
 
     def complete_since(self, key: str, now: int) -> int:
         """Returns the time, in monotonic ms, after which no completion record of the key is missing here."""
@@ -278,6 +289,7 @@ class Completions:
 
     def expire(self, now: int) -> None:
         """Removes a bounded number of expired completion records."""
+        self.refuses_until = {prefix: time for prefix, time in self.refuses_until.items() if time > now}
         for account in self._accounts.values():
             for queue in [account.records, account.retries]:
                 for _ in range(1_000):
@@ -298,7 +310,11 @@ class Completions:
         return history
 
     def _reset(self, history: _History, gap_until: int, now: int) -> None:
-        history.records, history.last, history.base = {}, 0, 0
+        retries = {number: each for number, each in history.records.items() if _is_retried(each.result)}
+        for record in retries.values():
+            if not record.result.startswith(_UNKNOWN):
+                record.result = _UNKNOWN + record.result[1:]
+        history.records, history.last, history.base = retries, 0, 0
         history.updated = history.gap_until = max(history.gap_until, gap_until)
         self._append(history, 0, b"", now)  # Keeps the history, and so its gap, for the retention period.
 
@@ -319,7 +335,7 @@ class Completions:
 
     def _append(self, history: _History, request_id: int, result: bytes, now: int) -> None:
         record = history.records[request_id] = _Record(history.key, request_id, result, now)
-        if result and result[0] < _LOWER_CASE:
+        if _is_retried(result):
             self.retried[history.key] = record
             history.account.retries.append(record)
             history.account.retry_bytes += _max_bytes(record)
@@ -357,6 +373,8 @@ class Completions:
         prefix = self._budgets.accounts.prefix_of(record.key)
         if record.time > self._evicted_until.get(prefix, now - RETENTION_MS):
             self._evicted_until[prefix] = record.time
+        if queue is account.retries and record.time + PINNED_MS > now:
+            self.refuses_until[prefix] = record.time + PINNED_MS
 
     def _drop_oldest(self, account: _Account, queue: deque[_Record]) -> _Record:
         record = queue.popleft()
@@ -414,9 +432,18 @@ def as_retried(packed: bytes) -> bytes:
     return packed[:1].upper() + packed[1:]
 
 
+def _is_retried(packed: bytes) -> bool:
+    return len(packed) > 0 and packed[0] < _LOWER_CASE
+
+
 def unpack_result(operation: Write, packed: bytes) -> Success:
-    """Decodes a recorded result for a retry. Raises InvalidArgument if it is of another kind of write."""
+    """Decodes a recorded result for a retry.
+
+    Raises InvalidArgument if it is of another kind of write, and OutcomeUnknown if only its id was kept.
+    """
     kind, version, number = _RESULT.unpack_from(packed)
+    if kind == _UNKNOWN:
+        raise OutcomeUnknown("another attempt of this write came first, and its result is lost")
     kind = kind.lower()
     if kind == b"i" and isinstance(operation, Increment):
         return IncrementResult(number, version)

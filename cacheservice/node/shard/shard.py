@@ -360,6 +360,8 @@ class Shard:
         if recorded is not None:
             completions.replayed += 1
             return unpack_result(operation, recorded), self.confirmation(key)
+        if completions.refuses_until:
+            completions.admit_write(key, now)
         first_sent_at, is_repeatable = operation.first_sent_at, self.is_repeatable(operation)
         if first_sent_at is not None:
             if not is_repeatable and first_sent_at <= completions.complete_since(key, now):
@@ -698,6 +700,7 @@ class Shard:
         elif held == change.version:
             self.completions.follow(change.key, change.completions, now)
         elif change.patch is None and change.kind != CHECK:  # Otherwise the whole entry will follow.
+            self.completions.follow(change.key, change.completions, now)  # For the ids of retries.
             self.completions.lose(change.key, change.version, now)
 
     def _merge(self, change: Change, now: int, has_fences: bool, cold: bool) -> int:

@@ -14,7 +14,7 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import InvalidArgument, OutcomeUnknown, Overloaded
 from cacheservice.node.budgets import Accounts
 from cacheservice.node.operations import Change, Delete, Get, Increment, KeyWrite, RateLimit, Set, Touch
-from cacheservice.node.shard.completions import RETENTION_MS, Completions
+from cacheservice.node.shard.completions import PINNED_MS, RETENTION_MS, Completions
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.codecs.collections import decode
@@ -188,3 +188,35 @@ def test_a_replica_bounds_the_records_of_retries() -> None:
     assert budget.total <= budget.limit
     replica.completions.expire(pair.clock.now_ms() + RETENTION_MS)
     assert budget.total == 0
+
+
+def replicate_retry(primary: Shard, replica: Shard, write: KeyWrite, now: int) -> None:
+    write.request_id, write.first_sent_at = 1, now
+    _, change = primary.apply(write)
+    assert change is not None
+    replica.merge(change)
+
+
+@pytest.mark.parametrize("sizes", [(2 << 20, 1), (1, 2 << 20)], ids=["retry", "later write"])
+def test_a_replica_without_room_for_an_entry_still_stops_a_late_first_attempt(sizes: tuple[int, int]) -> None:
+    replica = small_shard(clock := ManualClock())
+    primary = Shard("p", Store(64 << 20), clock, Namespaces(), Random(0))
+    replicate_retry(primary, replica, Set("k", bytes(sizes[0])), clock.now_ms())
+    replica.merge_many(primary.set_many([("k", bytes(sizes[1]), 0, 0)], with_changes=True)[2])
+    assert replica.completions.may_be_overtaken(["k"], [1])
+    with pytest.raises(OutcomeUnknown):
+        attempt(replica, Set("k", b"late"))
+
+
+def test_a_replica_that_evicts_the_record_of_a_retry_refuses_writes_until_its_attempts_have_expired() -> None:
+    replica = small_shard(clock := ManualClock())
+    primary = Shard("p", Store(1 << 20), clock, Namespaces(), Random(0))
+    for number in range(100):
+        replicate_retry(primary, replica, Set(str(number), b""), clock.now_ms())
+    assert replica.completions.may_be_overtaken(["0"], [1])
+    with pytest.raises(Overloaded):
+        attempt(replica, Set("0", b"late"))
+    clock.advance(PINNED_MS)
+    attempt(replica, Set("0", b"new"))
+    replica.completions.expire(clock.now_ms())
+    assert not replica.completions.may_be_overtaken(["0"], [1])
