@@ -123,6 +123,20 @@ def test_what_was_there_is_there_after_all_nodes_were_stopped(seed: int, away: f
     simulate(seed, 4, story)
 
 
+def test_a_replica_confirms_no_write_once_its_final_snapshot_may_have_begun() -> None:
+    async def story(world: World) -> None:
+        primary, replica = world.nodes.values()
+        key = next(filter(primary.node.ownership.is_primary, KEYS))
+        # The replica is the first to hear that all nodes are stopping.
+        replica.node.set_view(replica.views.view_of([]))
+        assert replica.node.is_drained
+        [result] = await primary.serve(Set(key, b"v"), 100)
+        assert not isinstance(result, SetResult) or result.replicas == 1
+        assert not replica.node.shard.holds(key)
+
+    simulate(0, 2, story)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_pods_that_are_deleted_together_and_return_one_by_one_lose_nothing(seed: int) -> None:
     async def story(world: World) -> None:

@@ -208,6 +208,8 @@ class Agreement:
         is_current = term == accepted.term == self._ownership.term and self._ownership.joined
         if not (is_current and (promised == term or sender in self._participants)):
             raise NotReady("the cluster's configuration has changed")
+        if not self._peers.view.ring.members:
+            raise NotReady("all nodes are stopping")  # This node's final snapshot may have begun.
 
     async def handle(self, sender: str, message: Message) -> Status:
         """Responds to a message. The status shows whether this node has promised or accepted."""
