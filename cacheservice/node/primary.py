@@ -260,7 +260,7 @@ class Primary:
         if shard.journal is not None and isinstance(operation, Write):
             shard.journal.check(key)
         result, change = shard.apply(operation)
-        if change is None and shard.tombstones.is_retaining and isinstance(operation, Write):
+        if change is None and isinstance(operation, Write):
             shard.block_restore(key)
         return result, change
 

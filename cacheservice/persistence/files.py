@@ -50,6 +50,7 @@ JOURNAL: Final = ".journal"
 UNFINISHED: Final = ".unfinished"
 GAP: Final = ".gap"
 LOCK: Final = "lock"
+INTENTS: Final = "intents"
 PROBE: Final = f"probe{UNFINISHED}"
 DIGITS: Final = 15
 
@@ -230,7 +231,7 @@ class Inventory:
         origins: dict[Path, _Origin] = {}
         unusable: dict[Path, str] = {}
         for path in paths:
-            if path in receipts or path.name in (LOCK, *MANIFEST_FILES, *_OBSOLETE, _LOST_AND_FOUND):
+            if path in receipts or path.name in (LOCK, INTENTS, *MANIFEST_FILES, *_OBSOLETE, _LOST_AND_FOUND):
                 continue
             if _is_leftover(path):
                 self._leftovers.append(path)
@@ -559,11 +560,14 @@ class DataFolder:
         self._unfinished: Path | None = None
         self.inventory = Inventory(path, cluster_id, node_id, memory_layout, skips_unusable=skips_unusable)
         self.manifest = ManifestFile(path, cluster_id, node_id)
+        self.intents_path = path / INTENTS
+        self.is_new = not (self.manifest.content.vote or self.manifest.content.files)
+        """Whether the node has not used this folder before, so that an operator has put any files there."""
         self._listing = Lock()
         for copy, error in self.manifest.unusable.items():
             self.inventory.reject(copy, error)
             self._set_aside(copy, "a new file takes its place")
-        for name in MANIFEST_FILES:
+        for name in (*MANIFEST_FILES, INTENTS):
             with suppress(FileNotFoundError):
                 _make_private(path / name)
         self.inventory.clean_up()
@@ -577,6 +581,10 @@ class DataFolder:
             except (InvalidFile, OSError) as error:
                 self.inventory.reject(path, error)
         return None
+
+    def is_from_elsewhere(self, snapshot: Path) -> bool:
+        """Whether an operator has put a snapshot here: it has no receipt, and is not in the manifest."""
+        return snapshot not in self._snapshots() and snapshot.name not in self.manifest.content.files
 
     def add_to_manifest(self, path: Path, version: int = 0) -> None:
         """Records that recovery needs a file. A snapshot replaces all earlier files. Raises OSError."""

@@ -15,6 +15,7 @@ from cacheservice.node.shard.journal import Journal, PendingRecords
 from cacheservice.persistence.blocks import SnapshotTime, blocks_of
 from cacheservice.persistence.files import DataFolder, VolumeFull, number_of
 from cacheservice.persistence.format import JournalWriter, SnapshotWriter
+from cacheservice.persistence.intent_log import IntentLog
 from cacheservice.persistence.threads import run_in
 
 _log = logging.getLogger(__name__)
@@ -49,6 +50,7 @@ class JournalFlusher:
         self,
         journal: Journal,
         folder: DataFolder,
+        intent_log: IntentLog,
         clock: Clock,
         stats: JournalStats,
         snapshot_bytes: int,
@@ -62,6 +64,7 @@ class JournalFlusher:
         """
         self._journal = journal
         self._folder = folder
+        self._intent_log = intent_log
         self._clock = clock
         self._stats = stats
         self._snapshot_bytes = snapshot_bytes
@@ -69,6 +72,8 @@ class JournalFlusher:
         self._held_bytes = held_bytes
         self._writer: JournalWriter | None = None
         self._lock = asyncio.Lock()
+        self._flushing = asyncio.Lock()
+        self._committing: asyncio.Task[None] | None = None
         self._retry_at = 0.0
         self._number = 0
         """Number of the latest journal file. Files are replayed in the order of their numbers."""
@@ -100,28 +105,37 @@ class JournalFlusher:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FLUSH_SECONDS):
                     await self._journal.sync_requested.wait()
-            await self._flush()
+            await self.flush()
 
     async def close(self) -> None:
         """Flushes the pending records, waiting at most STUCK_SECONDS, and closes the journal file."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STUCK_SECONDS):
-                await self._flush()
+                await self.flush()
                 async with self._lock:  # An earlier commit may be opening a file.
                     pass
         if self._writer is not None:
             self._writer.close()
         self._thread.shutdown(wait=False)
 
-    async def _flush(self) -> None:
-        records = self._journal.take()
+    async def flush(self) -> None:
+        """Writes the pending records, and ends their write intents."""
+        async with self._flushing:
+            self._intent_log.begin_flush()
+            await self._flush_records(self._journal.take())
+            # The commit of a cancelled flush may still be running. If it fails, its intents must stay.
+            if self._committing is not None and not self._committing.done():
+                await asyncio.wait((self._committing,))
+            self._intent_log.flushed()
+
+    async def _flush_records(self, records: PendingRecords) -> None:
         is_due = self._journal.failure and asyncio.get_running_loop().time() >= self._retry_at
         if self._journal.failure and not is_due:
             self._drop(records)
         elif not records.size and not is_due:
             records.settle()
         else:
-            committing = asyncio.create_task(self._commit(records))
+            committing = self._committing = asyncio.create_task(self._commit(records))
             done, _ = await asyncio.wait((committing,), timeout=STUCK_SECONDS)
             while not done:
                 self._failed(TimeoutError(f"no response within {STUCK_SECONDS:g} s"))
@@ -212,4 +226,6 @@ class JournalFlusher:
 
     def _drop(self, records: PendingRecords) -> None:
         self._stats.lost += len(records.entries) + len(records.removals) + len(records.fences)
+        if records.size:
+            self._intent_log.mark_gap()
         records.settle(self._journal.failure)

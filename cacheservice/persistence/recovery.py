@@ -352,7 +352,12 @@ class BackgroundRestore:
             current = self._provably_current(changes)
             self._left_out.read += len(rows)
             self._left_out.add(UNCERTAIN, len(changes) - len(current))
-            self._left_out.add_refused(self._node.shard, current, self._node.replica.restore_if_room(current))
+            shard = self._node.shard
+            intents, shard.intents = shard.intents, None  # Restoring an entry does not outdate it.
+            try:
+                self._left_out.add_refused(shard, current, self._node.replica.restore_if_room(current))
+            finally:
+                shard.intents = intents
             self.count += max(0, len(store) - before)
         return True
 

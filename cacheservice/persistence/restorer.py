@@ -17,7 +17,9 @@ from cacheservice.membership import Member
 from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.transfer import prefetched
+from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
+    CHANGED,
     FUTURE_VERSION,
     JOURNALED,
     NO_ROOM,
@@ -31,6 +33,7 @@ from cacheservice.persistence.blocks import (
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, UnusableFiles, format_list, reason_of, startup_error
 from cacheservice.persistence.format import InvalidFile, JournalReader, SnapshotReader
+from cacheservice.persistence.intent_log import IntentLog, OutdatedEntries
 from cacheservice.persistence.recovery import (
     BackgroundRestore,
     Recovery,
@@ -211,9 +214,10 @@ class Restorer:
         self._timeout_ms = config.restore_timeout_seconds * 1_000
         self._wait_seconds = config.restore_wait_seconds
         self._folder = folder
-        self._may_restore_all = config.restore_after_crash or bool(
-            folder and folder.manifest.content.is_final
-        )
+        self._config = config
+        self._outdated: OutdatedEntries | None = None
+        self.intent_log: IntentLog | None = None
+        """The write-intent log, once `restore` has opened it."""
         self._found = RecoveryFiles(folder) if folder else None
         self.snapshot = None if self._found is None else self._found.snapshot
         """The latest snapshot of earlier processes, whether it is restored or not."""
@@ -254,7 +258,11 @@ class Restorer:
             try:
                 async with AsyncExitStack() as files:
                     files.callback(found.close)
-                    is_restored = await self._restore(node, found, recovery, files)
+                    snapshot = None if found.snapshot is None else found.snapshot.path
+                    self._outdated = await in_thread(
+                        OutdatedEntries, folder, snapshot, self._config, node.shard.namespaces
+                    )
+                    is_restored = await self._restore(node, found, self._outdated, recovery, files)
             except _FileSkipped:
                 self._found = await in_thread(RecoveryFiles, folder)
                 self.snapshot = self._found.snapshot
@@ -264,12 +272,33 @@ class Restorer:
                 raise startup_error({str(found): reason_of(error)}) from None
         manifest = folder.manifest.content
         restored = FINAL if manifest.is_final else manifest.version or self.snapshot_ms
+        has_gap = await self._check_gap(node, folder)
+        await self._open_intent_log(node.shard, folder.intents_path)
         await recovery.finish(
             restored if is_restored else min(self.snapshot_ms, INCOMPLETE),
-            has_gap=await self._check_gap(node, folder),
+            has_gap=has_gap,
             wait_ms=self._wait_seconds * 1_000,
         )
         return is_restored
+
+    async def _open_intent_log(self, shard: Shard, path: Path) -> None:
+        if self._outdated is not None:
+            try:
+                self.intent_log = await in_thread(IntentLog, path, self._outdated, shard, self._unrestored)
+            except OSError as error:
+                raise UnusableFiles(f"cannot start, because it cannot write {path}: {error}") from None
+            shard.intents = self.intent_log.intents
+
+    def _unrestored(self) -> int:
+        """Counts the entries that were left out although they are not outdated."""
+        left_out, has_stopped = self.stats.left_out, bool(self._background and self._background.stop_reason)
+        return left_out.total - left_out.by_reason.get(CHANGED, 0) + has_stopped
+
+    def journal_outdated(self, shard: Shard) -> None:
+        """Records in the shard's new journal, if any, which of its entries `restore` has left out."""
+        outdated, self._outdated = self._outdated, None
+        if outdated is not None and shard.journal is not None:
+            outdated.record_in(shard.journal, shard.intents)
 
     async def end(self, seconds: float) -> None:
         """Gives a running background restore up to `seconds` to finish, then stops it."""
@@ -294,6 +323,7 @@ class Restorer:
         self,
         node: Node,
         found: RecoveryFiles,
+        outdated: OutdatedEntries,
         recovery: Recovery,
         files: AsyncExitStack,
     ) -> bool:
@@ -309,13 +339,21 @@ class Restorer:
         latest = found.latest_time
         if latest is None:
             return False
-        is_superseded = recovery.stage is Stage.RUNNING or not self._may_restore_all
+        if recovery.stage is Stage.RUNNING:
+            outdated.content.snapshot.current.add_all()
+        is_superseded = outdated.content.snapshot.current.has_all
         has_journal = node.shard.namespaces.strictest_journal()
         if is_superseded:
-            reason = "it may lack the last writes, and restore_after_crash is false"
+            reason = "the write-intent log cannot list all changes since"
             if recovery.stage is Stage.RUNNING:
                 reason = f"{recovery.node_ids[0]} has newer data"
-            action = "restoring only the journaled entries of" if has_journal else "starting without"
+            elif outdated.doubt:
+                reason = (
+                    f"the write-intent log {outdated.doubt}, so entries may have been replaced or deleted "
+                    "since, and restore_after_crash is false"
+                )
+            kept = 'entries with journal = "write"' if outdated.doubt else "journaled entries"
+            action = f"restoring only the {kept} of" if has_journal else "starting without"
             _log.warning("%s %s, because %s", action, found, reason)
             if not has_journal:
                 return False
@@ -334,11 +372,11 @@ class Restorer:
                 node.shard.compression.adopt(dictionary)
         store_bytes = node.shard.store.max_bytes
         files.enter_context(prefaulting_heap(min(size, store_bytes)))
-        written = await files.enter_async_context(
-            aclosing(_read(found.blocks(left_out, is_superseded=is_superseded)))
-        )
+        current = outdated.filter_snapshot(found.blocks(left_out, is_superseded=is_superseded), left_out)
+        written = await files.enter_async_context(aclosing(_read(current)))
         blocks = await files.enter_async_context(aclosing(regrouped(written, entries, store_bytes)))
-        changes = await files.enter_async_context(aclosing(_read(found.changes())))
+        journaled = ((time, outdated.filter(block)) for time, block in found.changes())
+        changes = await files.enter_async_context(aclosing(_read(journaled)))
         background = await restore(node, self._clock, taken, blocks, timeout_ms, changes, left_out)
         self.stats.entries = len(node.shard.store)
         self._background = background

@@ -187,17 +187,21 @@ class Snapshots:
             except OSError as error:
                 _log.error("the snapshot cannot be removed, and will be out of date after a crash: %s", error)
         self._is_member = True
-        if self._folder is not None and namespaces.strictest_journal():
+        intent_log = self.restorer.intent_log
+        if self._folder is not None and intent_log is not None and namespaces.strictest_journal():
             node.shard.journal = Journal(self._node_id, namespaces)
             self._journal = JournalFlusher(
                 node.shard.journal,
                 self._folder,
+                intent_log,
                 self._clock,
                 self.stats.journal,
                 self._max_journal_bytes,
                 self._snapshot_requested,
                 lambda: sum(part.bytes for part in node.shard.store.parts.values()),
             )
+        self.restorer.journal_outdated(node.shard)
+        if self._journal is not None:
             await self._journal.begin()
             self._has_journal.set()
 
@@ -223,6 +227,8 @@ class Snapshots:
             await self._journal.close()
         if self._after_handoff is not None:
             self._after_handoff.cancel()
+        if self.restorer.intent_log is not None and self._lock is not None:
+            await self.restorer.intent_log.close()
         await asyncio.wait((asyncio.wrap_future(self._voting.submit(bool)),), timeout=CANCEL_SECONDS)
         self._unlock()
 
@@ -351,6 +357,8 @@ class Snapshots:
         taken, version = SnapshotTime.of(self._clock), node.shard.next_version()
         begun: list[SnapshotWriter] = []
         dictionaries: dict[str, Dictionary] = {}
+        if intent_log := self.restorer.intent_log:
+            intent_log.begin_snapshot()
         try:
             try:
                 # The thread finishes even if this task is cancelled, and its file must then be discarded.
@@ -375,6 +383,11 @@ class Snapshots:
             self.stats.failed += 1
             self.stats.is_failing = True
             raise
+        if intent_log := self.restorer.intent_log:
+            intent_log.snapshot_written(path)
+        if self._journal is not None:
+            # Until then, a restore would leave out the journaled keys that were written last.
+            await asyncio.shield(self._journal.flush())
         self.stats.written += 1
         self.stats.is_failing = False
         self.stats.latest = SnapshotInfo(path, footer.entries, writer.size, footer.wall_ms)

@@ -327,9 +327,9 @@ class Settings(LoadSettings, BaseSettings):
     journal: Journaling = "none"
     """When a write becomes durable on the nodes that hold it: with write, before it is acknowledged; with
     second, within a second; with none, at the next snapshot. Needs a data_dir."""
-    restore_after_crash: bool = True
-    """Whether entries without a journal are restored after a crash of all nodes, although they may have been
-    replaced or deleted since the snapshot. With false, they are restored only after an orderly stop."""
+    restore_after_crash: bool = False
+    """Whether to restore entries without journal = write even if the write-intent log is lost, as after a
+    power cut. Replaced and deleted values may then return. The log survives a crash of processes."""
     restore_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 3.0
     """How long a starting node restores older entries, hottest first, before it serves and restores the rest
     in the background. Journaled entries and those of the snapshot's last ten minutes are always restored

@@ -95,10 +95,12 @@ class Writer:
                 self.told[key][-1] = (answers[-1], value)
 
     def check(self, found: Mapping[str, bytes | None], safe_before: float) -> None:
-        """Each key holds what was acknowledged last before that time, or something later."""
+        """No key holds a replaced value. Only a key that was changed after that time may be lost."""
         for key, told in self.told.items():
-            first = max(place for place, (at, _) in enumerate(told) if at <= safe_before)
-            allowed = {value for _, value in told[first:]}
+            last = max(place for place, (at, _) in enumerate(told) if at < inf)
+            allowed = {value for _, value in told[last:]}
+            if self.mode != "write" and told[-1][0] > safe_before:
+                allowed.add(b"")
             value = found.get(key) or b""
             assert value in allowed, (key, value, safe_before, told[-9:])
             self.told[key] = [(-inf, value)]
@@ -194,8 +196,9 @@ class KilledNode:
         finally:
             node.kill()
         assert node.process.returncode == -signal.SIGKILL, node.log.read_text()
+        # The kill may have come before the write intents of the last snapshot were ended.
         self._safe_before = {
-            "none": numbers(self._files, SNAPSHOT)[-1] / 1_000 - NAME_SECONDS,
+            "none": numbers(self._files, SNAPSHOT)[-2] / 1_000 - NAME_SECONDS,
             "second": before_the_last(1, answers),
             "write": time.time(),
         }

@@ -36,12 +36,12 @@ def test_a_cluster_that_was_gone_has_its_entries_again(tmp_path: Path, ends: str
     with started(tmp_path / "first", *flags) as cluster:
         with SyncClient(cluster.addresses, timeout=30) as client:
             client.set_many(VALUES)
+            if ends == "killed":
+                for node in cluster.nodes:
+                    node.snapshot()
             assert client.delete("key:0")
         if ends == "stopped":
             assert cluster.stop() == [0, 0, 0]
-        else:
-            for node in cluster.nodes:
-                node.snapshot()
     with started(tmp_path / "second", *flags) as cluster, SyncClient(cluster.addresses, timeout=30) as client:
         found = client.get_many(list(VALUES))
     assert {key: value for key, value in found.items() if value} == LEFT

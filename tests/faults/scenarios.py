@@ -101,6 +101,8 @@ class Scenario:
     is_partition: bool = False
     """Whether the fault separates the nodes while clients reach both sides."""
     keeps_majority: bool = True
+    loses_writes: bool = False
+    """Whether all holders of a key crash without a journal, so that only promise 1 applies."""
 
     @property
     def has_journal(self) -> bool:
@@ -151,6 +153,13 @@ SCENARIOS = {
         restart_all(SIGKILL, clients_wait=True), 8, JOURNAL, keeps_majority=False
     ),
     "all-term-snapshot": Scenario(restart_all(SIGTERM), 5, SNAPSHOTS, keeps_majority=False),
+    "all-kill-snapshot": Scenario(
+        restart_all(SIGKILL),
+        8,
+        (*SNAPSHOTS, "--snapshot-seconds", "3"),
+        keeps_majority=False,
+        loses_writes=True,
+    ),
     "mixed-term": Scenario(
         restart(SIGTERM),
         host_flags={1: COMPRESSION, 2: (*COMPRESSION, "--replication-factor", "3"), 3: ("--vnodes", "64")},

@@ -44,8 +44,9 @@ class Verdict:
             return self._spans_fault(operation)
         if kind is Kind.MISS:
             return scenario.is_full or not scenario.has_journal
-        if scenario.is_full and (kind in _LOSSES or operation.workload == "if_absent"):
-            return True  # An evicted key starts anew.
+        may_lose = scenario.is_full or scenario.loses_writes
+        if may_lose and (kind in _LOSSES or operation.workload == "if_absent"):
+            return True  # An evicted or lost key starts anew.
         return kind in _FORKS and spans_partition and scenario.hosts == 2  # Only equal halves both serve.
 
     def _spans_fault(self, *operations: Operation) -> bool:

@@ -192,6 +192,8 @@ class Handoff:
             await self._send_all(current.term, _PASSES[self._passes_done])
             self._passes_done, self._position = self._passes_done + 1, 0
         await self._send_completions_and_leases(current.term)
+        if self._shard.intents is not None:
+            self._shard.intents.on_compared()
         await self._sync_journal()
         self._check(current.term)
         self.completed = current.handoff

@@ -71,6 +71,7 @@ from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.columns import Errors, Reads, Row
 from cacheservice.node.shard.completions import Completions, as_retried, pack_result, unpack_result
 from cacheservice.node.shard.compression import Compression
+from cacheservice.node.shard.intents import WriteIntents
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
@@ -146,6 +147,8 @@ class Shard:
         self.changes = ChangeFeed()
         self.journal: Journal | None = None
         """Buffers the shard's changes for the disk; None unless a namespace has a journal."""
+        self.intents: WriteIntents | None = None
+        """Records which entries on the disk are outdated; None without a data_dir."""
         self.makes_deltas = True
         """Whether changes come with a `Change.delta`, which only replicas need."""
         self._clock = clock
@@ -716,12 +719,14 @@ class Shard:
                 self.journal.missed(key)
             if not stored:  # A background restore must not add an entry that the primary has replaced.
                 self.tombstones.written(key, version)
+                self._outdate_on_disk(key)
             return version
         if has_fences and self.fences.above(key, tags_of(packed) if packed else ()) >= version:
             if current is not None and version_of(current) < version:
                 # The entry here was overwritten before the newer one was invalidated.
                 self.remove(key, version)
             self.tombstones.written(key, version)
+            self._outdate_on_disk(key)
             # The fence stands in for a tombstone. For a strict key, 0 would fail the request as "no room".
             return version if packed is None or self.namespaces.of(key).is_strict else 0
         tombstones = self.tombstones
@@ -748,6 +753,7 @@ class Shard:
             tombstones.written(key, version)
             if self.journal is not None:
                 self.journal.wrote(key, packed)
+            self._record_intent(key)
             self.changes.key_changed(key, version)
             return 0
         return version
@@ -817,17 +823,30 @@ class Shard:
         self.tombstones.forget(key)
         if self.journal is not None:
             self.journal.dropped(key, version)
+        self._record_intent(key)
         if self.store.drop(key):
             # Near caches refuse entries below this version, so it must not exceed that of a successor.
             self.changes.key_changed(key, version + 1)
 
     def block_restore(self, key: str) -> None:
-        """Keeps a background restore from adding a missing key, whose entry would lack a later write.
+        """Keeps a restore from adding a missing key, whose entry would lack a later write.
 
-        Journaled keys are exempt: they are restored before the node serves.
+        Journaled keys need no tombstone: they are restored before the node serves.
         """
+        self._outdate_on_disk(key)
         if self.tombstones.is_retaining and not (self.holds(key) or self.namespaces.of(key).journal):
             self.tombstones.mark_outdated(key, self.next_version())
+
+    def _record_intent(self, key: str) -> None:
+        if self.intents is not None:
+            self.intents.changed(key)
+
+    def _outdate_on_disk(self, key: str) -> None:
+        """If the key is not in memory, keeps a restart from restoring an entry that was evicted."""
+        if self.intents is not None and not (self.knows(key) or self.namespaces.awaits_disk(key)):
+            self.intents.changed(key)
+            if self.journal is not None:
+                self.journal.dropped(key, 0)
 
     def reject(self, key: str, version: int) -> None:
         """Drops the predecessor of a replicated entry that violates this node's limits.
@@ -838,6 +857,7 @@ class Shard:
             if self.holds(key):
                 self.discard(key)
             self.tombstones.written(key, version)
+            self._outdate_on_disk(key)
             self.completions.lose(key, version, self._clock.now_ms())
 
     def term_began(self, term: int, first_version: int) -> None:
@@ -871,6 +891,8 @@ class Shard:
         is_new = self._versions.observe(fence.version) and self.fences.add(fence)
         if is_new and self.journal is not None:
             self.journal.fenced(fence)
+        if is_new and self.intents is not None:
+            self.intents.fenced(fence)
         return is_new
 
     def version(self, key: str) -> int:
@@ -895,7 +917,9 @@ class Shard:
 
     def drop(self, key: str, version: int) -> bool:
         """Drops an entry that other nodes own, if it still has that version. Leaves no tombstone."""
-        return self._stored_version(key) == version and self.store.drop(key)
+        is_dropped = self._stored_version(key) == version and self.store.drop(key)
+        self._outdate_on_disk(key)
+        return is_dropped
 
     def drop_unowned(self, key: str, version: int) -> bool:
         """Drops an entry that this node no longer owns, if it still has `version`; returns whether it did.
@@ -911,6 +935,7 @@ class Shard:
         """Merges a change from a handoff, like `merge`. With `if_room`, returns 0 instead of evicting."""
         packed = change.packed if if_room and self._part(change.key).evicts else None
         if packed is not None and not self.store.has_room(change.key, len(packed)):
+            self._outdate_on_disk(change.key)
             return 0
         return self.merge(change, cold=cold)
 
@@ -948,6 +973,8 @@ class Shard:
             self.leases.settle(key, version)
         if self.journal is not None:
             self.journal.wrote(key, packed)
+        if self.intents is not None:
+            self.intents.changed(key)
         self.changes.key_changed(key, version)
         return packed if stored is packed else compression.attach_dictionary(stored)
 
@@ -957,6 +984,8 @@ class Shard:
         self.tombstones.add(key, version)
         if self.journal is not None:
             self.journal.removed(key, version)
+        if self.intents is not None:
+            self.intents.changed(key)
         if self.leases.may_exist:
             self.leases.settle(key, version)
         self.changes.key_changed(key, version)

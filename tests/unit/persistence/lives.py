@@ -40,7 +40,7 @@ class Life:
 
     async def flush(self) -> None:
         if self.snapshots._journal is not None:
-            await self.snapshots._journal._flush()
+            await self.snapshots._journal.flush()
 
     async def snapshot(self) -> Path:
         return (await self.snapshots.write(self.node)).path

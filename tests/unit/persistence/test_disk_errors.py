@@ -85,6 +85,7 @@ async def live_on(disk: Disk, original: Path, data: Path) -> None:
     shutil.rmtree(data, ignore_errors=True)
     shutil.copytree(original, data)
     before, is_refused, durable = contents(data / "n1"), False, []
+    del before["intents"]  # Every start rewrites it.
     with disk.in_use():
         try:
             async with life(data) as node:

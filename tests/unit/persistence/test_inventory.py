@@ -23,8 +23,8 @@ from cacheservice.persistence.format import JOURNAL_FIRST_LINE, SnapshotReader
 from tests.unit.persistence.lives import KEYS, contents, fill, life
 from tests.waiting import until
 
-OWN_FILES = 5
-"""Two snapshots, the journal of the last one, and the two files of the last known peers."""
+OWN_FILES = 6
+"""Two snapshots, the journal of the last one, two manifests, and the write-intent log."""
 
 
 @pytest.fixture

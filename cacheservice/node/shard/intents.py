@@ -1,0 +1,151 @@
+"""Write intents: the keys and invalidations whose changes are not in a snapshot or journal yet.
+
+They are recorded before a change is acknowledged, like the write-intent bitmap of Linux md, so that a restore
+can leave out the outdated entries. `cacheservice.persistence.intent_log` maps their buffer to a file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from struct import Struct
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from cacheservice.node.shard.namespaces import JournalMode, Namespaces
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+
+_EMPTY: Final = 0
+_SOME: Final = 1
+_ALL: Final = 2
+_HEADER_BYTES: Final = 8
+_HASHES: Final = 3
+_FENCE: Final = Struct("<BQI")
+
+
+class ChangeSet:
+    """A list of fences and a Bloom filter of keys in a buffer, which is valid whenever the process dies."""
+
+    def __init__(self, buffer: memoryview) -> None:
+        self._buffer = buffer
+        self._header = buffer[:_HEADER_BYTES].cast("I")
+        """_EMPTY, _SOME or _ALL, and the size of the fences in bytes."""
+        self._fences = buffer[_HEADER_BYTES : len(buffer) // 4]
+        self._filter = buffer[len(buffer) // 4 :]
+        self._bits = 8 * len(self._filter)
+        self.is_empty: bool = self._header[0] == _EMPTY
+
+    @property
+    def has_all(self) -> bool:
+        """Whether every key counts as changed."""
+        return self._header[0] >= _ALL
+
+    def add(self, key: str) -> None:
+        self._use()
+        for bit in self._bits_of(key):
+            self._filter[bit >> 3] |= 1 << (bit & 7)
+
+    def add_all(self) -> None:
+        self._header[0], self.is_empty = _ALL, False
+
+    def add_fence(self, fence: Fence) -> None:
+        """Appends a fence. If there is no room for it, every key counts as changed."""
+        self._use()
+        pattern = fence.pattern.encode()
+        record = _FENCE.pack(fence.kind, fence.version, len(pattern)) + pattern
+        start = self._header[1]
+        if start + len(record) > len(self._fences):
+            self.add_all()
+        else:
+            self._fences[start : start + len(record)] = record
+            self._header[1] = start + len(record)
+
+    def may_have(self, key: str) -> bool:
+        if self.is_empty:
+            return False
+        return self.has_all or all(self._filter[bit >> 3] >> (bit & 7) & 1 for bit in self._bits_of(key))
+
+    def fences(self) -> list[Fence]:
+        """Returns the fences. Raises ValueError or struct.error if the buffer is damaged."""
+        found: list[Fence] = []
+        end = 0
+        while end < self._header[1]:
+            kind, version, size = _FENCE.unpack_from(self._fences, end)
+            end += _FENCE.size + size
+            found.append(Fence(FenceKind(kind), bytes(self._fences[end - size : end]).decode(), version))
+        return found
+
+    def clear(self) -> None:
+        if not self.is_empty:
+            self._buffer[_HEADER_BYTES:] = bytes(len(self._buffer) - _HEADER_BYTES)
+            self._header[1] = 0
+            self._header[0], self.is_empty = _EMPTY, True
+
+    def _use(self) -> None:
+        if self.is_empty:
+            self._header[0], self.is_empty = _SOME, False
+
+    def _bits_of(self, key: str) -> list[int]:
+        """Double hashing (Kirsch and Mitzenmacher, 2006)."""
+        hashed = xxh3_64_intdigest(key.encode()) >> 2
+        first, step = hashed >> 31, hashed & 0x7FFF_FFFF
+        return [(first + number * step) % self._bits for number in range(_HASHES)]
+
+
+class UnsavedChanges:
+    """The changes since the start of the last successful save, which is a snapshot or a journal flush.
+
+    During a save, changes also go to a second set, to which one byte switches when the save has succeeded.
+    """
+
+    def __init__(self, buffer: memoryview) -> None:
+        self._buffer = buffer
+        middle = (len(buffer) + _HEADER_BYTES) // 2
+        self._sets = [ChangeSet(buffer[_HEADER_BYTES:middle]), ChangeSet(buffer[middle:])]
+        self.recording = [self._sets[buffer[0] & 1]]
+        """The sets to which a change must be added."""
+
+    @property
+    def current(self) -> ChangeSet:
+        return self.recording[0]
+
+    def begin_save(self) -> None:
+        """Starts the second set. A save that fails needs no further call."""
+        spare = self._sets[1 - (self._buffer[0] & 1)]
+        spare.clear()
+        self.recording = [self.current, spare]
+
+    def saved(self) -> None:
+        """Forgets the changes before `begin_save`."""
+        self.recording = [self.recording[1]]
+        self._buffer[0] ^= 1
+
+
+class WriteIntents:
+    """Records a shard's changes. Keys whose writes wait for the journal need no record."""
+
+    def __init__(
+        self,
+        snapshot: UnsavedChanges,
+        journal: UnsavedChanges,
+        namespaces: Namespaces,
+        on_compared: Callable[[], None],
+    ) -> None:
+        self.on_compared = on_compared
+        """To be called when a handoff has compared the entries in memory, before they count as up to date."""
+        self._snapshot = snapshot
+        self._journal = journal
+        self._namespaces = namespaces
+
+    def changed(self, key: str) -> None:
+        mode = self._namespaces.of(key).journal
+        if mode is not JournalMode.WRITE:
+            for changes in (self._journal if mode is JournalMode.SECOND else self._snapshot).recording:
+                changes.add(key)
+
+    def fenced(self, fence: Fence) -> None:
+        for changes in self._snapshot.recording:
+            changes.add_fence(fence)
+        if self._namespaces.strictest_journal():
+            for changes in self._journal.recording:
+                changes.add_fence(fence)

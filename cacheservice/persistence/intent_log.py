@@ -1,0 +1,256 @@
+"""The write-intent log: a memory-mapped file that tells a restore which entries on the disk are outdated.
+
+The kernel keeps the pages of a killed process, so the log is complete until the machine reboots. An orderly
+stop syncs it, and makes it valid for any boot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import mmap
+import os
+import struct
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from cacheservice.clock import uptime
+from cacheservice.files import sync_folder
+from cacheservice.node.shard.intents import UnsavedChanges, WriteIntents
+from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.namespaces import JournalMode, Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.persistence.blocks import (
+    CHANGED,
+    ENTRIES,
+    FENCES,
+    JOURNALED,
+    REPLACED,
+    SkippedEntries,
+    SnapshotBlock,
+    fence_row,
+)
+from cacheservice.persistence.config import PersistenceConfig
+from cacheservice.persistence.files import DataFolder, number_of
+
+_log = logging.getLogger(__name__)
+
+MIN_BYTES: Final = 256 << 10
+MAX_BYTES: Final = 16 << 20
+MEMORY_PER_BYTE: Final = 64
+"""Ratio of max_memory to the size of the log, within MIN_BYTES and MAX_BYTES."""
+CLOSE_SECONDS: Final = 3.0
+_MAX_JOURNAL_BYTES: Final = 512 << 10
+_UNAVAILABLE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENODEV)
+"""Errors after which a node runs without a log: the volume is full, or cannot map files."""
+_FIRST_LINE: Final = b"cacheservice intents 1\n"
+_BOOT: Final = slice(24, 64)
+_SNAPSHOT: Final = slice(64, 72)
+_SIZE: Final = slice(72, 80)
+_CLOSED: Final = b"closed".ljust(40)
+
+
+class _Content:
+    """The parts of a log; see docs/reference/file-formats.md."""
+
+    def __init__(self, data: bytearray | mmap.mmap) -> None:
+        self.data, view = data, memoryview(data)
+        split = min(len(data) // 4, _MAX_JOURNAL_BYTES) + 8
+        self.journal = UnsavedChanges(view[_SIZE.stop : split])
+        self.snapshot = UnsavedChanges(view[split:])
+        self.since = int.from_bytes(data[_SNAPSHOT])
+        """Number of the earliest snapshot that the log covered when it was opened."""
+        self.fences = list(dict.fromkeys(self.snapshot.current.fences() + self.journal.current.fences()))
+
+
+def _boot() -> bytes:
+    return uptime()[0].encode()[:40].ljust(40)
+
+
+def _read(folder: DataFolder) -> _Content | None:
+    """Returns None if the log is missing or invalid. Raises UnusableFiles if it cannot be read."""
+    try:
+        with folder.intents_path.open("rb") as file:
+            data = bytearray(file.read(min(os.fstat(file.fileno()).st_size, MAX_BYTES + 1)))
+        if data.startswith(_FIRST_LINE) and MIN_BYTES <= len(data) == int.from_bytes(data[_SIZE]):
+            return _Content(data)
+    except (FileNotFoundError, ValueError, struct.error):
+        pass
+    except OSError as error:
+        folder.inventory.reject(folder.intents_path, error)
+    return None
+
+
+class OutdatedEntries:
+    """Filters a snapshot and its journals by the log that earlier processes have left."""
+
+    def __init__(
+        self, folder: DataFolder, snapshot: Path | None, config: PersistenceConfig, namespaces: Namespaces
+    ) -> None:
+        """Reads the log, and changes no file. Blocks, and raises UnusableFiles."""
+        self._namespaces = namespaces
+        self._journaled: set[str] = set()
+        """The keys that were left out because their last change had not reached the journal."""
+        found, number = _read(folder), 0 if snapshot is None else number_of(snapshot)
+        is_open = found is not None and found.data[_BOOT] != _CLOSED
+        is_allowed = config.restore_after_crash or folder.is_new
+        if (found is None or found.since != number) and snapshot and folder.is_from_elsewhere(snapshot):
+            doubt, is_allowed = "is not that of this backup", True
+        elif found is None:
+            doubt = "is missing or damaged"
+        elif is_open and not (found.data[_BOOT] == _boot() and _boot().strip()):
+            doubt = "was not closed, and is not from this boot of the machine"
+        elif found.since > number:
+            doubt, is_allowed = "belongs to a later snapshot", is_allowed or config.skip_unusable_files
+        else:
+            doubt = ""
+        is_final = folder.manifest.content.is_final
+        self.doubt = "" if is_allowed or is_final else doubt
+        """Why all entries without `journal = "write"` count as outdated; "" if they do not."""
+        self.continues_log = not doubt and (is_open or not is_final)
+        if found is None or not self.continues_log:
+            size = min(max(config.max_memory // MEMORY_PER_BYTE // MIN_BYTES, 1) * MIN_BYTES, MAX_BYTES)
+            data = bytearray(_FIRST_LINE.ljust(size, b"\0"))
+            data[_SNAPSHOT], data[_SIZE] = number.to_bytes(8), size.to_bytes(8)
+            found = _Content(data)
+        self.content = found
+        if self.doubt:
+            found.snapshot.current.add_all()
+            found.journal.current.add_all()
+
+    def filter_snapshot(
+        self, blocks: Iterable[SnapshotBlock], left_out: SkippedEntries
+    ) -> Iterator[SnapshotBlock]:
+        """Yields the log's fences, and then the blocks without their outdated entries."""
+        yield SnapshotBlock(FENCES, 0, list(map(fence_row, self.content.fences)))
+        for block in blocks:
+            current = self.filter(block)
+            left_out.add(CHANGED, len(block.rows) - len(current.rows))
+            yield current
+
+    def filter(self, block: SnapshotBlock) -> SnapshotBlock:
+        """Returns a block of a snapshot or journal without its outdated entries."""
+        snapshot, journal = self.content.snapshot.current, self.content.journal.current
+        if block.kind not in (ENTRIES, REPLACED) or (snapshot.is_empty and journal.is_empty):
+            return block
+        is_outdated = self._is_journal_outdated if block.warmth == JOURNALED else snapshot.may_have
+        return block._replace(rows=[row for row in block.rows if not is_outdated(row[0])])
+
+    def _is_journal_outdated(self, key: str) -> bool:
+        mode = self._namespaces.of(key).journal
+        if mode is not JournalMode.WRITE and self.content.journal.current.may_have(key):
+            self._journaled.add(key)
+            return True
+        return not mode and self.content.snapshot.current.may_have(key)  # It has no journal any more.
+
+    def record_in(self, journal: Journal, intents: WriteIntents | None) -> None:
+        """Journals the changes that the last process could not, because the next flush ends their intents."""
+        for fence in self.content.journal.current.fences():
+            journal.fenced(fence)
+        while self._journaled:
+            journal.dropped(key := self._journaled.pop(), 0)
+            if intents is not None:
+                intents.changed(key)
+
+
+class IntentLog:
+    """The log of a running node. Tell it when snapshots and journal flushes begin and succeed."""
+
+    def __init__(
+        self, path: Path, outdated: OutdatedEntries, shard: Shard, unrestored: Callable[[], int]
+    ) -> None:
+        """Continues or replaces the log. Blocks, and raises OSError.
+
+        `unrestored` returns the number of entries that the restore has had no room or time for.
+        """
+        self._path, self._shard, self._unrestored = path, shard, unrestored
+        self._unrestored_at_start = unrestored()
+        data: bytearray | mmap.mmap
+        try:
+            data = self._map(outdated)
+        except OSError as error:
+            if error.errno not in _UNAVAILABLE:
+                raise
+            path.unlink(missing_ok=True)
+            sync_folder(path.parent)
+            _log.error('only entries with journal = "write" will survive a crash: %s: %s', path, error)
+            data = bytearray(MIN_BYTES)
+        self._content = content = _Content(data)
+        self.intents = WriteIntents(content.snapshot, content.journal, shard.namespaces, self._compared)
+        self._evicted_at_begin = self._evicted_at_snapshot = (0, 0)
+        self._has_gap = self._has_gap_since_begin = False
+        """Whether the journal lacks changes since the start of the last successful, or begun, snapshot."""
+
+    def _map(self, outdated: OutdatedEntries) -> mmap.mmap:
+        if not outdated.continues_log:
+            self._path.unlink(missing_ok=True)
+        with open(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b") as file:
+            # Allocates every block: on a full volume, a store into a hole would raise SIGBUS.
+            file.write(outdated.content.data)
+            file.seek(_BOOT.start)
+            file.write(_boot())
+            file.flush()
+            os.fsync(file.fileno())
+            sync_folder(self._path.parent)
+            return mmap.mmap(file.fileno(), 0)
+
+    def begin_snapshot(self) -> None:
+        self._content.snapshot.begin_save()
+        self._evicted_at_begin, self._has_gap_since_begin = self._evicted(), False
+
+    def snapshot_written(self, path: Path) -> None:
+        self._content.data[_SNAPSHOT] = number_of(path).to_bytes(8)
+        self._content.snapshot.saved()
+        self._evicted_at_snapshot, self._has_gap = self._evicted_at_begin, self._has_gap_since_begin
+
+    def begin_flush(self) -> None:
+        self._content.journal.begin_save()
+
+    def flushed(self) -> None:
+        if not self._has_gap:
+            self._content.journal.saved()
+
+    def mark_gap(self) -> None:
+        """Keeps the intents of journaled keys until the next snapshot, because the journal lacks changes."""
+        self._has_gap = self._has_gap_since_begin = True
+
+    def _compared(self) -> None:
+        """Gives up files with entries that are not in memory: these may have missed writes unnoticed."""
+        evicted, before = self._evicted(), self._evicted_at_snapshot
+        if evicted[0] != before[0]:
+            for changes in self._content.snapshot.recording:
+                changes.add_all()
+        if evicted[1] != before[1]:
+            self.mark_gap()
+            for changes in self._content.journal.recording:
+                changes.add_all()
+
+    def _evicted(self) -> tuple[int, int]:
+        """Counts the evicted and unrestored entries: all, and those that may have `journal = "second"`."""
+        store, namespaces = self._shard.store, self._shard.namespaces
+        keys = [f"{name}:" for name in ("", *namespaces.by_name)]
+        journaled = {store.part_of(key) for key in keys if namespaces.of(key).journal is JournalMode.SECOND}
+        return (
+            self._unrestored() + sum(part.stats.evictions for part in store.parts.values()),
+            self._unrestored_at_start + sum(store.parts[name].stats.evictions for name in journaled),
+        )
+
+    async def close(self) -> None:
+        """Makes the log valid for any boot, if the disk works. No change may be acknowledged afterwards."""
+        self._shard.intents = None
+        with suppress(OSError):
+            async with asyncio.timeout(CLOSE_SECONDS):
+                await asyncio.to_thread(self._sync)
+                self._content.data[_BOOT] = _CLOSED
+                await asyncio.to_thread(self._sync)
+
+    def _sync(self) -> None:
+        data = self._content.data
+        if sys.platform != "linux" and isinstance(data, mmap.mmap):
+            data.flush()  # On Linux, fsync includes mapped pages, and it releases the GIL.
+        with self._path.open("rb") as file:
+            os.fsync(file.fileno())

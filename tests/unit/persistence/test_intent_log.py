@@ -1,0 +1,165 @@
+"""A restore brings back the unchanged entries, and none that was replaced, deleted or invalidated."""
+
+from __future__ import annotations
+
+import os
+import resource
+import shutil
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.operations import ABSENCE, Change
+from cacheservice.node.shard.intents import ChangeSet, UnsavedChanges
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.persistence import intent_log, snapshot
+from tests.resource_limits import limited
+from tests.unit.persistence.lives import KEYS, Life, life
+
+CHANGES: dict[str, Callable[[Shard], object]] = {
+    "replaced": lambda shard: shard.set_many([("first", b"new", 0, 0)], with_changes=False),
+    "deleted": lambda shard: shard.remove("first", shard.next_version()),
+    "invalidated": lambda shard: shard.fence(Fence(FenceKind.PREFIX, "fir", shard.next_version())),
+    "repaired": lambda shard: shard.discard("first"),
+    "handed off": lambda shard: shard.drop("first", shard.version("first")),
+    "evicted, and absent on the primary": lambda shard: (
+        shard.store.drop("first"),
+        shard.merge(Change("first", shard.next_version(), None, kind=ABSENCE)),
+    ),
+}
+each_mode = pytest.mark.parametrize("journal", ["none", "second"])
+
+
+@pytest.fixture
+def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    monkeypatch.setattr(intent_log, "uptime", lambda: ("this boot", 0))
+    return tmp_path / "data"
+
+
+@asynccontextmanager
+async def killed(data: Path, journal: str, **settings: Any) -> AsyncIterator[Life]:
+    """Leaves the files as they are at the end of the block."""
+    async with life(data, journal=journal, **settings) as node:
+        yield node
+        left = shutil.copytree(data, data.with_name("left"))
+    shutil.rmtree(data)
+    left.rename(data)
+
+
+async def save_keys(node: Life) -> Path:
+    node.node.shard.set_many([(key, b"old", 0, 0) for key in KEYS], with_changes=False)
+    return await node.snapshot()
+
+
+async def restored(data: Path, journal: str, **settings: Any) -> list[str]:
+    async with killed(data, journal, **settings) as node:
+        await node.flush()
+        return node.held()
+
+
+@each_mode
+@pytest.mark.parametrize("change", CHANGES)
+async def test_a_changed_key_stays_out_through_two_crashes(data: Path, journal: str, change: str) -> None:
+    async with killed(data, journal) as node:
+        await save_keys(node)
+        CHANGES[change](node.node.shard)
+    assert await restored(data, journal) == await restored(data, journal) == KEYS[1:]
+
+
+@pytest.mark.parametrize(
+    ("journal", "consents", "expected"),
+    [("none", False, []), ("second", False, []), ("write", False, KEYS), ("none", True, KEYS)],
+)
+async def test_a_power_cut_needs_consent(
+    data: Path, monkeypatch: pytest.MonkeyPatch, journal: str, consents: bool, expected: list[str]
+) -> None:
+    async with killed(data, journal) as node:
+        await save_keys(node)
+    monkeypatch.setattr(intent_log, "uptime", lambda: ("next boot", 0))
+    assert await restored(data, journal, restore_after_crash=consents) == expected
+    assert await restored(data, journal) == expected
+
+
+async def test_a_background_restore_outdates_no_entry(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "RECENT_MS", -60_000)
+    async with killed(data, "none") as node:
+        await save_keys(node)
+        await node.set("first")
+    async with killed(data, "none", restore_timeout_seconds=0) as node:
+        node.node.shard.remove("second", node.node.shard.next_version())
+        assert node.node.on_view is not None
+        node.node.on_view(ClusterView(node.node.ring, active=frozenset({"n1"})))
+        await node.snapshots.end_restoring(60)
+        assert node.held() == KEYS[2:]
+    assert await restored(data, "none", restore_timeout_seconds=60) == KEYS[2:]
+
+
+async def test_a_closed_log_outlasts_a_reboot(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with life(data, journal="none") as node:
+        await save_keys(node)
+        await node.set("first")
+    monkeypatch.setattr(intent_log, "uptime", lambda: ("next boot", 0))
+    assert await restored(data, "none") == KEYS[1:]
+
+
+async def test_the_log_does_not_cover_an_earlier_snapshot(data: Path) -> None:
+    async with killed(data, "none") as node:
+        await save_keys(node)
+        (await save_keys(node)).unlink()
+    assert await restored(data, "none") == []
+
+
+async def test_a_backup_is_restored_but_undoes_no_later_write(data: Path) -> None:
+    async with life(data.with_name("other"), journal="none") as node:
+        (data / "n1").mkdir(parents=True)
+        shutil.copy(await save_keys(node), data / "n1")
+    async with killed(data, "none") as node:
+        assert node.held() == KEYS
+        await node.set("first")
+    assert await restored(data, "none") == KEYS[1:]
+
+
+@each_mode
+@pytest.mark.parametrize("evictions", [0, 1])
+async def test_a_handoff_cannot_vouch_for_evicted_entries(data: Path, journal: str, evictions: int) -> None:
+    async with killed(data, journal) as node:
+        await save_keys(node)
+        shard = node.node.shard
+        shard.store.parts[""].stats.evictions += evictions
+        assert shard.intents is not None
+        shard.intents.on_compared()
+        await node.flush()
+    assert await restored(data, journal) == ([] if evictions else KEYS)
+
+
+async def test_a_node_without_room_for_the_log_serves_and_restores_nothing(data: Path) -> None:
+    with limited(resource.RLIMIT_FSIZE, intent_log.MIN_BYTES - 1):
+        async with killed(data, "none") as node:
+            await save_keys(node)
+    assert await restored(data, "none") == []
+
+
+def test_a_save_forgets_only_earlier_changes_and_only_if_it_succeeds() -> None:
+    buffer = memoryview(bytearray(4_104))
+    unsaved = UnsavedChanges(buffer)
+    for key in KEYS:
+        unsaved.begin_save()
+        for changes in unsaved.recording:
+            changes.add(key)
+    assert list(filter(UnsavedChanges(buffer).current.may_have, KEYS)) == KEYS
+    unsaved.saved()
+    assert list(filter(UnsavedChanges(buffer).current.may_have, KEYS)) == KEYS[-1:]
+
+
+def test_too_many_fences_cover_every_key() -> None:
+    changes = ChangeSet(memoryview(bytearray(128)))
+    changes.add_fence(Fence(FenceKind.TAG, "tag", 1))
+    assert not changes.may_have("key")
+    changes.add_fence(Fence(FenceKind.TAG, "tag", 2))
+    assert changes.may_have("key")
