@@ -124,6 +124,7 @@ nav:
       - Storage engine: design/storage.md
       - Transports: design/transports.md
       - design/batching.md
+      - Client core and drivers: design/client-core.md
       - design/optimisation-history.md
   - Benchmarks:
       - Performance: benchmarks/performance.md

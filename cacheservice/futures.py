@@ -7,6 +7,9 @@ from typing import TypeVar
 
 _Result = TypeVar("_Result")
 
+UPKEEP = "cacheservice upkeep"
+"""The name of tasks that no caller depends on. A SyncClient's event loop may pause while it has no others."""
+
 
 def shield_quietly(inner: asyncio.Future[_Result]) -> asyncio.Future[_Result]:
     """As `asyncio.shield`, but an exception of `inner` is dropped if the caller has stopped waiting.

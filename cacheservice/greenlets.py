@@ -7,7 +7,6 @@ so it gets a real thread.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Protocol
 
@@ -51,22 +50,8 @@ class GreenletGate:
         self._watcher.send()
 
 
-class RealThread:
-    """A daemon thread of the operating system, even if gevent has patched `threading`."""
-
-    def __init__(self, target: Callable[[], Any], name: str = "", daemon: bool = True) -> None:
-        del name, daemon
-        self._target = target
-        self._ended = GreenletGate()
-
-    def start(self) -> None:
-        import_module("gevent.monkey").get_original("_thread", "start_new_thread")(self._run, ())
-
-    def join(self) -> None:
-        self._ended.acquire()
-
-    def _run(self) -> None:
-        try:
-            self._target()
-        finally:
-            self._ended.release()
+def unpatched(name: str) -> Any:
+    """Returns a function of the module `_thread` as it was before gevent replaced it."""
+    if is_patched():
+        return import_module("gevent.monkey").get_original("_thread", name)
+    return getattr(import_module("_thread"), name)

@@ -25,7 +25,8 @@ from typing import NamedTuple
 from benchmarks.harness import servers
 from cacheservice.address import split_address
 from cacheservice.client import Client
-from cacheservice.client.client import MAX_ON_STREAM, Routing
+from cacheservice.client.client import Routing
+from cacheservice.client.commands import MAX_ON_STREAM
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import wait_until
 from cacheservice.testing.relay import Relay

@@ -60,6 +60,8 @@ class LockCalls(Protocol):
 
     async def delete(self, key: str, *, if_version: int | None = None) -> bool: ...
 
+
+class AsyncLockCalls(LockCalls, Protocol):
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
 
@@ -236,7 +238,12 @@ class Lock(BaseLock):
     """A distributed lock that a background task renews. `Client.lock` creates and describes it."""
 
     def __init__(
-        self, cache: LockCalls, name: str, ttl: Duration, wait: Duration, on_lost: Callable[[], object] | None
+        self,
+        cache: AsyncLockCalls,
+        name: str,
+        ttl: Duration,
+        wait: Duration,
+        on_lost: Callable[[], object] | None,
     ) -> None:
         super().__init__(name, ttl, wait, on_lost)
         self._cache = cache

@@ -16,7 +16,7 @@ from django.core.cache.backends.base import (
 )
 from django.utils.module_loading import import_string
 
-from cacheservice import Client
+from cacheservice.client.commands import Commands
 from cacheservice.client.values.arguments import checked_seconds
 from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, set_or_delete, shorten
 from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, format_key
@@ -243,7 +243,7 @@ class CacheServiceCache(BaseCache):
             made.append(await value if isawaitable(value) else value)
             return self._serialize(made[-1])
 
-        def get(cache: Client) -> Coroutine[Any, Any, bytes | None]:
+        def get(cache: Commands[bytes]) -> Coroutine[Any, Any, bytes | None]:
             return cache.get(stored)
 
         data = await (self._shared.aload(stored, load, ttl) if ttl else self._shared.acall(get, None))
@@ -303,7 +303,7 @@ def _is_integer(data: bytes) -> bool:
 def _set(key: str, data: bytes, ttl: float) -> Work[None]:
     """Returns a call that writes one key, or deletes it if `ttl` is 0 or the value is rejected."""
 
-    async def work(cache: Client) -> None:
+    async def work(cache: Commands[bytes]) -> None:
         if not ttl:
             await cache.delete(key)
             return
@@ -317,7 +317,7 @@ def _set(key: str, data: bytes, ttl: float) -> Work[None]:
 
 
 def _set_many(values: dict[str, bytes], ttl: float) -> Work[bool]:
-    async def work(cache: Client) -> bool:
+    async def work(cache: Commands[bytes]) -> bool:
         if ttl:
             await set_or_delete(cache, values, ttl)
         else:
@@ -328,7 +328,7 @@ def _set_many(values: dict[str, bytes], ttl: float) -> Work[bool]:
 
 
 def _add(key: str, data: bytes, ttl: float) -> Work[bool]:
-    async def work(cache: Client) -> bool:
+    async def work(cache: Commands[bytes]) -> bool:
         if not ttl:
             return await cache.get(key) is None
         return bool(await cache.set(key, data, ttl, if_absent=True))
@@ -341,7 +341,7 @@ def _add_or_replace(key: str, unreadable: bytes | None, data: bytes, ttl: float)
     if unreadable is None or not ttl:
         return _add(key, data, ttl)
 
-    async def work(cache: Client) -> bool:
+    async def work(cache: Commands[bytes]) -> bool:
         found = await cache.lookup(key)
         return found.value == unreadable and bool(await cache.set(key, data, ttl, if_version=found.version))
 
@@ -354,7 +354,7 @@ def _move(source: str, target: str) -> Work[bool]:
     The conditional delete comes first, so a value that others have deleted or replaced is never copied.
     """
 
-    async def work(cache: Client) -> bool:
+    async def work(cache: Commands[bytes]) -> bool:
         for _ in range(_MOVE_ATTEMPTS):
             found = await cache.lookup(source)
             if found.value is None or found.stale:
@@ -378,7 +378,7 @@ def _touch(key: str, ttl: float) -> Work[bool]:
 def _incr(key: str, delta: int) -> Work[int | None]:
     """Returns a call that increments an existing counter, and returns None if it is missing."""
 
-    async def work(cache: Client) -> int | None:
+    async def work(cache: Commands[bytes]) -> int | None:
         try:
             return await cache.incr(key, delta, if_present=True)
         except NotACounter as error:
@@ -396,7 +396,7 @@ def _require_found(key: Any, value: int | None) -> int:
 
 
 def _clear(prefix: str) -> Work[None]:
-    async def work(cache: Client) -> None:
+    async def work(cache: Commands[bytes]) -> None:
         cleared = await cache.invalidate_prefix(prefix)
         if cleared.unreachable:
             _log.warning("clear() has not reached these nodes yet: %s", ", ".join(cleared.unreachable))

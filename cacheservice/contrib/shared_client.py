@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
 from cacheservice.address import split_list
+from cacheservice.client.commands import Commands
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.load import CachingOptions, Load, running_loads
 from cacheservice.client.loading.read_through import LoadPlan
@@ -26,7 +27,7 @@ from cacheservice.errors import (
 from cacheservice.limits import MAX_KEY_BYTES
 
 T = TypeVar("T")
-Work: TypeAlias = Callable[[Client], Coroutine[Any, Any, T]]
+Work: TypeAlias = Callable[[Commands[bytes]], Coroutine[Any, Any, T]]
 
 _log = logging.getLogger(__name__)
 
@@ -86,8 +87,8 @@ class SharedClient:
         return self._guarded(self.client.get_many, keys, {})
 
     def call(self, work: Work[T], fallback: T) -> T:
-        """Runs `work` with the asyncio client. Returns `fallback` if the cache fails."""
-        return self._guarded(self.client.call, work, fallback)
+        """Runs `work` in the calling thread. Returns `fallback` if the cache fails."""
+        return self._guarded(self.client._command, work, fallback)
 
     def _guarded(self, call: Callable[[Any], T], argument: object, fallback: T) -> T:
         if not self._may_call():
@@ -101,7 +102,7 @@ class SharedClient:
         self._circuit.succeeded()
         return result
 
-    async def acall(self, work: Work[T], fallback: T) -> T:
+    async def acall(self, work: Callable[[Client], Coroutine[Any, Any, T]], fallback: T) -> T:
         """Runs `work` with the asyncio client, from any event loop. Returns `fallback` if the cache fails."""
         if not self._may_call():
             return fallback
@@ -195,7 +196,7 @@ class SharedClient:
             _log.warning("the cache refused a call: %s", error)
 
 
-async def set_or_delete(cache: Client, values: Mapping[str, bytes], ttl: Duration) -> None:
+async def set_or_delete(cache: Commands[bytes], values: Mapping[str, bytes], ttl: Duration) -> None:
     """Like `set_many`, but deletes the old values of the keys whose new ones are refused."""
     written = await cache.set_many(values, ttl, return_errors=True)
     errors = {key: error for key, error in written.items() if isinstance(error, CacheServiceError)}

@@ -12,25 +12,31 @@ from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from cacheservice.certificates import Certificates
-from cacheservice.rpc.http2.blocking import BlockingCall
+from cacheservice.rpc.http2.blocking import PolledCall, PolledConnection, Poller, real_time
+from cacheservice.rpc.http2.blocking_channel import BlockingChannel
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel, Connector
 from cacheservice.rpc.http2.headers import encode_headers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.http2.protocol import PROBE_SECONDS
+from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, PROBE_SECONDS
 
 __all__ = [
     "CONNECT_SECONDS",
+    "KEEPALIVE_SECONDS",
     "PROBE_SECONDS",
-    "BlockingCall",
+    "BlockingChannel",
     "CallFailed",
     "Channel",
     "ClientCall",
     "ConnectFailed",
     "Connector",
     "MemoryBudget",
+    "PolledCall",
+    "PolledConnection",
+    "Poller",
     "encode_headers",
     "node_connector",
+    "real_time",
     "stub",
 ]
 
@@ -73,16 +79,17 @@ def node_connector(
     )
 
 
-def stub(channel: Channel, file: FileDescriptor, service: str) -> Any:
+def stub(channel: Any, file: FileDescriptor, service: str) -> Any:
     """Returns an object with a function for each method of a service in the proto file.
 
-    It can be used like the stub that grpcio generates for the service, and has its types.
+    It can be used like the stub that grpcio generates for the service, and has its types. It lacks the
+    kinds of methods that the channel cannot call.
     """
     described = file.services_by_name[service]
     functions = SimpleNamespace()
     for method in described.methods:
-        if not method.client_streaming:
-            kind = channel.unary_stream if method.server_streaming else channel.unary_unary
+        kind = getattr(channel, "unary_stream" if method.server_streaming else "unary_unary", None)
+        if kind is not None and not method.client_streaming:
             request, response = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
             path = f"/{described.full_name}/{method.name}"
             setattr(functions, method.name, kind(path, request.SerializeToString, response.FromString))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from math import inf
 from time import monotonic
 from typing import Final
@@ -31,40 +32,57 @@ def clock_ms() -> int:
     return int(monotonic() * 1_000)
 
 
-class ServerClock:
-    """A lower bound of a server's clock. Must be created in a running event loop."""
+def reading_in(headers: dict[str, str]) -> int:
+    """Returns the server's clock from its response headers, in milliseconds; 0 if it reports none."""
+    reading = headers.get(CLOCK_HEADER, "")
+    return int(reading) if reading.isdecimal() and len(reading) < 19 else 0
 
-    def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
+
+class ClockEstimate:
+    """A lower bound of a server's clock. `time` returns the local time in seconds."""
+
+    def __init__(self, time: Callable[[], float]) -> None:
+        self._time = time
         self._offset_ms = -inf
-        """The server's clock minus the event loop's, as of `_measured_ms`."""
+        """The server's clock minus the local one, as of `_measured_ms`."""
         self._measured_ms = 0.0
-        self.is_known: asyncio.Future[None] = self._loop.create_future()
-        """A future that is done once the server's clock has been estimated for the first time."""
 
     def observe(self, reading_ms: int) -> None:
         """Updates the estimate with a time that the server has just reported. Ignores 0, for no report."""
-        if reading_ms and reading_ms > self._at_least(self._loop.time() * 1_000) + _MIN_GAIN_MS:
-            # uvloop caches its time, which may be from before the reading. It is current in a timer.
-            self._loop.call_later(0.001, self._record, reading_ms)
-
-    def _record(self, reading_ms: int) -> None:
-        now_ms = self._loop.time() * 1_000
-        if reading_ms > self._at_least(now_ms):
+        now_ms = self._time() * 1_000
+        if reading_ms and reading_ms > self._at_least(now_ms):
             self._offset_ms, self._measured_ms = reading_ms - now_ms, now_ms
-        if not self.is_known.done():
-            self.is_known.set_result(None)
 
     def _at_least(self, local_ms: float) -> float:
         return local_ms + self._offset_ms - (local_ms - self._measured_ms) * MAX_DRIFT
 
     def deadline_ms(self, deadline: float) -> int:
-        """Converts a time of the event loop, in seconds, to a server time that is no later; 0 if unknown.
+        """Converts a local time, in seconds, to a server time that is no later; 0 if unknown.
 
         After a long silence, the allowance for drift is limited to a quarter of the remaining time.
         """
         if self._offset_ms == -inf:
             return 0
-        shortened = deadline - max(0.0, deadline - self._loop.time()) / 4
+        shortened = deadline - max(0.0, deadline - self._time()) / 4
         converted = max(self._at_least(deadline * 1_000), shortened * 1_000 + self._offset_ms)
         return max(1, int(converted) - _ROUNDING_MS)
+
+
+class ServerClock(ClockEstimate):
+    """A ClockEstimate by the running event loop's time."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        super().__init__(self._loop.time)
+        self.is_known: asyncio.Future[None] = self._loop.create_future()
+        """A future that is done once the server's clock has been estimated for the first time."""
+
+    def observe(self, reading_ms: int) -> None:
+        if reading_ms and reading_ms > self._at_least(self._time() * 1_000) + _MIN_GAIN_MS:
+            # uvloop caches its time, which may be from before the reading. It is current in a timer.
+            self._loop.call_later(0.001, self._record, reading_ms)
+
+    def _record(self, reading_ms: int) -> None:
+        super().observe(reading_ms)
+        if not self.is_known.done():
+            self.is_known.set_result(None)

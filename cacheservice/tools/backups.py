@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
 from cacheservice.client import Client
-from cacheservice.client.client import parts
+from cacheservice.client.commands import parts
 from cacheservice.client.scan import PAGE_SIZE
 from cacheservice.clock import Clock
 from cacheservice.errors import (

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cacheservice import SyncClient
+from cacheservice import NearCache, SyncClient
 from cacheservice.testing import ProcessCluster
 from tests.e2e.test_sync_client import run
 
@@ -94,7 +94,7 @@ def test_a_thread_in_the_master_of_uwsgi_gets_a_warning(
 ) -> None:
     uwsgi = SimpleNamespace(worker_id=lambda: worker, mule_id=int, masterpid=os.getpid, opt=options)
     monkeypatch.setitem(sys.modules, "uwsgi", uwsgi)
-    with SyncClient("127.0.0.1:1") as cache:
+    with SyncClient("127.0.0.1:1", near_cache=NearCache()) as cache:
         assert not recwarn
-        cache.call(lambda client: client.delete_many([]))
+        cache.delete_many([])
     assert any("py-call-uwsgi-fork-hooks" in str(each.message) for each in recwarn) == is_unsafe

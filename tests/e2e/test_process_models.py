@@ -114,8 +114,7 @@ from cacheservice import SyncClient
 signal.alarm(180)
 cache = SyncClient(sys.argv[1:], timeout=5)
 cache.set("fork:behind", b"v", ttl=600)
-for _ in range(20):  # Then it reads on connections of its own.
-    assert cache.get("fork:behind") == b"v"
+assert cache.call(lambda client: client.get("fork:behind")) == b"v"
 for _ in range(3):
     child = ctypes.PyDLL(None).fork()  # As uWSGI does: none of the hooks of os.fork is called.
     if not child:
@@ -139,7 +138,7 @@ def interrupt():
 
 CALL_AT_ANY_LINE = """
 def interrupt():
-    cache.set("any:line", b"v", ttl=600)
+    cache.call(lambda client: client.set("any:line", b"v", ttl=600))
 """
 
 LEAVE_AT_ANY_LINE = """
@@ -176,10 +175,10 @@ while left <= 0:
     left = line
     sys.settrace(trace)
     with suppress(KeyboardInterrupt):
-        cache.set("any:line", b"v", ttl=600)
+        cache.call(lambda client: client.set("any:line", b"v", ttl=600))
         cache.close()
     sys.settrace(None)
-    assert cache.get("any:line") == b"v"
+    assert cache.call(lambda client: client.get("any:line")) == b"v"
 print("done")
 """
 

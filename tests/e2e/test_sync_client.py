@@ -17,7 +17,7 @@ from weakref import ref
 
 import pytest
 
-from cacheservice import Client, SyncClient
+from cacheservice import Client, NearCache, SyncClient
 from cacheservice.client import Outcome
 from cacheservice.client.sync import forking
 from cacheservice.errors import InvalidArgument, NotACounter, Unavailable
@@ -267,7 +267,7 @@ def test_a_copy_connects_by_itself(cache: SyncClient, shared_cluster: ProcessClu
     for copied in (pickle.loads(pickle.dumps(cache)), deepcopy(cache)):
         with copied as other:
             assert other.get("sync:copy") == b"1"
-            assert other._background is not cache._background
+            assert other._commands.nodes is not cache._commands.nodes
 
     async def read(other: Client) -> bytes | None:
         async with other:
@@ -294,7 +294,7 @@ def test_nothing_is_left_of_a_client_that_is_opened_and_closed_again(cache: Sync
     kept = []
     for _ in range(3):
         with cache:
-            cache.get("sync:a")
+            cache.call(lambda client: client.get("sync:a"))
             kept.append(ref(cache._background))
     gc.collect()
     assert [background() for background in kept[:2]] == [None, None]
@@ -303,7 +303,9 @@ def test_nothing_is_left_of_a_client_that_is_opened_and_closed_again(cache: Sync
 def test_a_client_that_is_dropped_ends_its_thread(shared_cluster: ProcessCluster) -> None:
     before = client_threads()
     others = set(forking._connected)
-    assert SyncClient(shared_cluster.addresses, timeout=10).get("sync:nothing") is None
+    assert (
+        SyncClient(shared_cluster.addresses, timeout=10, near_cache=NearCache()).get("sync:nothing") is None
+    )
     gc.collect()
     wait_until(lambda: client_threads() <= before, "the thread to end")
     wait_until(lambda: forking._connected <= others, "it to be forgotten")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import ssl
 import subprocess
@@ -23,7 +24,6 @@ from cacheservice.errors import Unavailable
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from tests.certificates import NAME, Authority, flags_of
 from tests.e2e.processes import patient_cluster
-from tests.e2e.test_direct_reads import TIMEOUT, connected, direct_reader
 
 CLIENT = "client.test"
 
@@ -64,13 +64,11 @@ def test_entries_are_kept_on_two_nodes(cluster: ProcessCluster, tls: Tls, routin
     assert served_by == {"n1", "n2", "n3"}
 
 
-def test_a_thread_that_is_alone_reads_by_itself(cluster: ProcessCluster, tls: Tls) -> None:
-    values = {f"direct_reader:{number}": str(number).encode() for number in range(50)}
-    with SyncClient(cluster.addresses, tls=tls, timeout=TIMEOUT) as cache:
+def test_values_that_fill_the_socket_arrive_whole(cluster: ProcessCluster, tls: Tls) -> None:
+    values = {f"large:{size}": os.urandom(size) for size in (900_000, 900_001, 3_000_000)}
+    with SyncClient(cluster.addresses, tls=tls, timeout=30) as cache:
         cache.set_many(values)
-        connected(cache)
         assert cache.get_many(values) == values
-        assert len(direct_reader(cache)._calls) == 3
 
 
 def replicas(cache: SyncClient, prefix: str) -> set[int]:

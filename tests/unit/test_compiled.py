@@ -13,9 +13,11 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 HOT_PATH = (
+    "client/aio",
     "client/batching",
     "client/cluster",
-    "client/sync/direct_reads.py",
+    "client/sync/driver.py",
+    "client/sync/session.py",
     "client/telemetry.py",
     "client/values/keys.py",
     "clock.py",

@@ -7,13 +7,13 @@ Invalidations and messages have no request ids, so their attempts must get a res
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from cacheservice.client.batching.batch import Batch
+from cacheservice.client.batching.callers import Future
 from cacheservice.client.cluster.nodes import NO_RESPONSE, error_of
 from cacheservice.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from cacheservice.rpc.channel import CallFailed
@@ -21,11 +21,14 @@ from cacheservice.v1 import cache_pb2 as pb
 
 _NO_SUCH_VERSION = 1
 
+Send = Callable[[str, pb.KeyOperation], Future[Any]]
+"""Executes a key's revocation, ahead of the writes that wait for it."""
+
 
 @dataclass(slots=True)
 class _Write:
     expires_at: float
-    caller: asyncio.Future[Any] | None
+    caller: Future[Any] | None
     """The caller's result; None once it has given up."""
     is_being_revoked: bool = False
     error: BaseException | None = None
@@ -39,7 +42,7 @@ class AbandonedCall:
     name: str
     is_topic: bool
     expires_at: float
-    response: asyncio.Future[Any]
+    response: Future[Any]
 
     def blocks(self, name: str, *, is_topic: bool) -> bool:
         matches = name == self.name if is_topic else name.startswith(self.name)
@@ -57,22 +60,28 @@ class AbandonedCall:
 
 
 class AbandonedWrites:
-    """The writes with an attempt that got no response, and has not expired. Times are the event loop's."""
+    """The writes with an attempt that got no response, and has not expired. Times are the driver's."""
 
-    def __init__(self, send: Callable[[str, pb.KeyOperation], asyncio.Future[Any]]) -> None:
-        """`send` executes a key's revocation, ahead of the writes that wait for it."""
+    def __init__(self) -> None:
         self.by_key: dict[str, dict[int, _Write]] = {}
         """The writes by key and request id."""
         self.calls: list[AbandonedCall] = []
-        self._send = send
 
-    def add(
-        self, key: str, request_id: int, expires_at: float, caller: asyncio.Future[Any] | None = None
-    ) -> None:
+    def __bool__(self) -> bool:
+        return bool(self.by_key or self.calls)
+
+    def update(self, other: AbandonedWrites) -> None:
+        """Adds the writes and calls of `other`, which another thread may be changing."""
+        for key, writes in other.by_key.copy().items():
+            for request_id, write in writes.copy().items():
+                self.add(key, request_id, write.expires_at, write.caller)
+        self.calls += [call for call in other.calls if call not in self.calls]
+
+    def add(self, key: str, request_id: int, expires_at: float, caller: Future[Any] | None = None) -> None:
         write = self.by_key.setdefault(key, {}).setdefault(request_id, _Write(expires_at, caller))
         write.expires_at = max(write.expires_at, expires_at)
 
-    def add_batch(self, batch: Batch) -> None:
+    def add_batch(self, batch: Batch, expires_at: float) -> None:
         """Records a batch whose connection broke. Its rows count as abandoned unless a retry succeeds."""
         callers = list(batch.receiver.awaited())
         for key, offset, caller in zip(
@@ -81,7 +90,7 @@ class AbandonedWrites:
             callers * len(batch.keys) if batch.is_multi_key else callers,
             strict=True,
         ):
-            self.add(key, batch.request_id + offset, batch.failover_at, caller)
+            self.add(key, batch.request_id + offset, expires_at, caller)
 
     def expire(self, now: float) -> None:
         self.calls = [call for call in self.calls if call.expires_at > now and call.is_in_flight]
@@ -93,7 +102,7 @@ class AbandonedWrites:
         """Whether a write of this key, or a message to this topic, must wait for one of `calls`."""
         return any(call.blocks(name, is_topic=is_topic) for call in self.calls)
 
-    def blocks(self, key: str) -> bool:
+    def blocks(self, key: str, send: Send) -> bool:
         """Whether a new write of the key must wait. Starts the revocations that it waits for.
 
         Raises Unavailable if one has failed; the next call tries again.
@@ -110,17 +119,17 @@ class AbandonedWrites:
                 raise Unavailable(f"an abandoned write of the key could not be revoked: {error}")
             is_blocked = True
             if not write.is_being_revoked:
-                self._revoke(key, request_id, write)
+                self._revoke(key, request_id, write, send)
         return is_blocked
 
-    def _revoke(self, key: str, request_id: int, write: _Write) -> None:
+    def _revoke(self, key: str, request_id: int, write: _Write, send: Send) -> None:
         request = pb.DeleteRequest(key=key, if_version=_NO_SUCH_VERSION)
         request.attempt.request_id, request.attempt.retry_window_ms = request_id, 1
         write.is_being_revoked = True
-        sent = self._send(key, pb.KeyOperation(delete=request))
+        sent = send(key, pb.KeyOperation(delete=request))
         sent.add_done_callback(partial(self._on_response, key, request_id, write))
 
-    def _on_response(self, key: str, request_id: int, write: _Write, sent: asyncio.Future[Any]) -> None:
+    def _on_response(self, key: str, request_id: int, write: _Write, sent: Future[Any]) -> None:
         write.is_being_revoked, write.error = False, sent.exception()
         # InvalidArgument means that the id has a record already: the write itself came first.
         if write.error is None or isinstance(write.error, InvalidArgument):

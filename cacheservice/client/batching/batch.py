@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from asyncio import Future
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import repeat
 from math import ceil
@@ -14,6 +13,7 @@ from typing import Any, ClassVar, Final, NamedTuple, cast
 from google.rpc.status_pb2 import Status
 
 from cacheservice.client.batching.callers import (
+    Future,
     JoinedCallers,
     MultiKeyCaller,
     ResultReceiver,
@@ -33,7 +33,6 @@ from cacheservice.errors import (
     WrongOwner,
 )
 from cacheservice.limits import MAX_ATTEMPT_SECONDS, MAX_TRACES
-from cacheservice.otel import TracedFuture
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import from_status
 
@@ -46,7 +45,7 @@ _new_tuple: Final[Any] = tuple.__new__
 """Creates a named tuple in half the time of its own constructor, which is interpreted."""
 
 Deadlines = tuple[float, float]
-"""A batch's deadline, and the time at which it fails over to another node, by the event loop's clock."""
+"""A batch's deadline, and the time at which it fails over to another node, by the driver's clock."""
 
 
 # Classes of batches, each with its own limit on the number in flight to one node.
@@ -58,7 +57,7 @@ NONE_TRIED: Final[frozenset[str]] = frozenset()
 
 
 class Batch(ABC):
-    """Operations of one kind that are sent together. Times are in seconds of the event loop's clock."""
+    """Operations of one kind that are sent together. Times are in seconds of the driver's clock."""
 
     __slots__ = (
         "deadline",
@@ -124,7 +123,7 @@ class Batch(ABC):
 
     @property
     def expires_at(self) -> float:
-        """The event loop's time after which no node executes the last attempt of a write."""
+        """The driver's time after which no node executes the last attempt of a write."""
         return min(self.failover_at, self.sent_at + MAX_ATTEMPT_SECONDS)
 
     @property
@@ -164,10 +163,8 @@ class Batch(ABC):
 
     def traces(self) -> list[str]:
         """Returns the spans of the calls whose operations are in the batch, as W3C `traceparent`."""
-        futures = [each for each in self.receiver.awaited() if isinstance(each, TracedFuture)]
-        return list(dict.fromkeys(future.traceparent for future in futures if future.traceparent))[
-            :MAX_TRACES
-        ]
+        spans = [getattr(future, "traceparent", "") for future in self.receiver.awaited()]
+        return list(dict.fromkeys(filter(None, spans)))[:MAX_TRACES]
 
     def fill(self, request: pb.ExchangeRequest, batch_id: int, timeout_ms: int) -> None:
         """Writes the batch to `request`, which must be empty."""

@@ -11,7 +11,6 @@ collects single operations into columns.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from asyncio import Future
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
@@ -33,7 +32,7 @@ from cacheservice.client.batching.batch import (
     ReleaseLease,
     WriteBatch,
 )
-from cacheservice.client.batching.callers import SharedRows, SingleKeyCallers
+from cacheservice.client.batching.callers import Future, SharedRows, SingleKeyCallers
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES

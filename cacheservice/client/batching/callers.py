@@ -3,11 +3,27 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from asyncio import Future, InvalidStateError
-from collections.abc import Sequence
-from typing import Any, Self
+from asyncio import InvalidStateError
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, Protocol, Self, TypeVar
 
 from cacheservice.errors import CacheServiceError
+
+T = TypeVar("T")
+
+
+class Future(Protocol[T]):
+    """The part of asyncio.Future that the core uses. Each driver has its own futures."""
+
+    def done(self) -> bool: ...
+    def cancel(self) -> object: ...
+    def cancelled(self) -> bool: ...
+    def result(self) -> T: ...
+    def exception(self) -> BaseException | None: ...
+    def set_result(self, value: T, /) -> None: ...
+    def set_exception(self, error: BaseException, /) -> None: ...
+    def add_done_callback(self, callback: Callable[[Any], object], /) -> None: ...
+    def __await__(self) -> Generator[Any, None, T]: ...
 
 
 class ResultReceiver(ABC):

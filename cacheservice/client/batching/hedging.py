@@ -5,12 +5,11 @@ After Dean and Barroso, "The Tail at Scale" (CACM 2013).
 
 from __future__ import annotations
 
-from asyncio import Future
 from collections import deque
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from cacheservice.client.batching.callers import ResultReceiver
+from cacheservice.client.batching.callers import Future, ResultReceiver
 from cacheservice.errors import CacheServiceError
 
 WINDOW = 128

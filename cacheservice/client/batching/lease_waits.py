@@ -6,11 +6,10 @@ import asyncio
 from typing import Any
 
 from cacheservice.client.batching.batch import LeasedMultiKeyCaller, LeasedRead, ReleaseLease
+from cacheservice.client.batching.callers import Future
 
 
-async def await_leased_read(
-    future: asyncio.Future[LeasedRead], key: str, release_lease: ReleaseLease
-) -> LeasedRead:
+async def await_leased_read(future: Future[LeasedRead], key: str, release_lease: ReleaseLease) -> LeasedRead:
     try:
         return await future
     except asyncio.CancelledError:
@@ -27,5 +26,5 @@ async def await_leased_reads(caller: LeasedMultiKeyCaller) -> dict[str, LeasedRe
         raise
 
 
-def _has_result(future: asyncio.Future[Any]) -> bool:
+def _has_result(future: Future[Any]) -> bool:
     return future.done() and not future.cancelled() and future.exception() is None

@@ -1,16 +1,13 @@
-"""Sends batches to one node, over an Exchange stream that is reopened whenever it ends.
+"""Turns the operations for one node into Exchange messages, and its responses into results. It does no I/O.
 
-A batch is sent one or two event loop iterations after the previous one, with all operations queued by then,
-including those of callers that have just received a result. So batches grow with the load, and no operation
-waits for a timer.
+A Driver supplies the connection, the clock and the futures. It flushes a stream once the callers that are
+ready have queued their operations. So batches grow with the load, and no operation waits for a timer.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -27,17 +24,13 @@ from cacheservice.client.batching.batch import (
     ReadBatch,
 )
 from cacheservice.client.batching.batcher import MIN_BATCH_KEYS, Batcher
+from cacheservice.client.batching.callers import Future
 from cacheservice.client.batching.hedging import Hedging
-from cacheservice.client.batching.reconnect import keep_open
-from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InternalError, Unavailable
 from cacheservice.limits import SLOW_SECONDS
-from cacheservice.otel import TracedFuture
-from cacheservice.rpc.channel import ClientCall
+from cacheservice.rpc.deadlines import ClockEstimate
 from cacheservice.v1 import cache_pb2 as pb
-
-_log = logging.getLogger(__name__)
 
 SINGLE_NODE_WINDOW: Final = 2
 """Maximum number of combined batches in flight if there is only one node. More would only be smaller."""
@@ -56,6 +49,60 @@ MAX_ABANDONED: Final = 1_000
 
 Beyond it, such leases are left to expire.
 """
+
+
+class Link(ABC):
+    """A driver's connection to one node. It calls `opened`, `receive`, `ended` and `failed` of its stream."""
+
+    @abstractmethod
+    def schedule_flush(self, *, after_callers: bool) -> None:
+        """Calls the stream's `flush` soon, or connects first.
+
+        With `after_callers`, callers whose results are arriving right now get a turn before it.
+        """
+
+    @abstractmethod
+    def is_blocked(self) -> bool:
+        """Whether the connection takes no message. The link calls the stream's `wake` when it does again."""
+
+    @abstractmethod
+    def send(self, message: bytes, batches: list[Batch]) -> None:
+        """Sends the message, which contains `batches`."""
+
+    @abstractmethod
+    def probe(self, seconds: float) -> None:
+        """Replaces the connection unless the node sends something within `seconds`."""
+
+    @abstractmethod
+    def reopen(self) -> None:
+        """Replaces the connection soon."""
+
+    @abstractmethod
+    def close(self, reason: str) -> None:
+        """Ends the connection for good. The stream fails soon afterwards, with Unavailable."""
+
+
+class Driver(ABC):
+    """The I/O of a Router: in an event loop (aio/driver.py) or in the calling threads (sync/driver.py)."""
+
+    @abstractmethod
+    def time(self) -> float:
+        """Returns the seconds of a monotonic clock."""
+
+    @abstractmethod
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None: ...
+
+    @abstractmethod
+    def future_factory(self, *, is_traced: bool) -> Callable[[], Future[Any]]:
+        """Returns a function that creates futures. Traced ones have their caller's `traceparent`."""
+
+    @abstractmethod
+    def link(self, stream: NodeStream) -> Link:
+        """Returns the link of a stream that is being created."""
+
+    @abstractmethod
+    def on_ring_mismatch(self, address: str, epoch: int) -> None:
+        """Called when a node has responded with another ring epoch than the router's."""
 
 
 class Dispatcher(ABC):
@@ -96,7 +143,7 @@ class Dispatcher(ABC):
 
 
 class NodeStream:
-    """Sends batches to the node at `address`. Must be created in a running event loop.
+    """Sends batches to the node at `address`.
 
     `hedging` has the policy for multi-key batches under True, and for single-key batches under False. It is
     empty if reads are not hedged.
@@ -105,7 +152,7 @@ class NodeStream:
     def __init__(
         self,
         address: str,
-        stubs: NodeStubs,
+        driver: Driver,
         dispatcher: Dispatcher,
         leased: type[LeasedReadBatch],
         *,
@@ -119,9 +166,13 @@ class NodeStream:
         """Whether the node responds, but is not usable because it has just refused an operation."""
         self._hedging = hedging
         self._dispatcher = dispatcher
-        self._loop = asyncio.get_running_loop()
+        self._driver = driver
         self._pending = Batcher(
-            self._loop.create_future, dispatcher.deadlines, leased, dispatcher.release_lease, nearest=nearest
+            driver.future_factory(is_traced=False),
+            dispatcher.deadlines,
+            leased,
+            dispatcher.release_lease,
+            nearest=nearest,
         )
         self._is_traced = False
         self._in_flight: dict[int, Batch] = {}
@@ -137,53 +188,45 @@ class NodeStream:
         """Whether a combined batch got its response since the last message; its callers may soon ask
         again.
         """
-        self._has_one_caller = False
-        """Whether the last response was for a single caller, while nothing else was queued or in flight."""
-        self._call: ClientCall | None = None
+        self.is_open = False
+        self._clock: ClockEstimate | None = None
+        """The node's clock. Only nodes that report it honour request ids."""
+        self._settling: Batch | None = None
+        """The batch whose results are being delivered. It stays if that raises, and fails with the stream."""
         self._dictionaries = ReceivedDictionaries()
         self._is_ending = False
         """Whether nothing more is sent on this stream, because another one is to be opened."""
-        self._may_send = False
+        self._may_send = True
         """Whether new operations have to call `wake`, because otherwise nothing would send them."""
-        self._waker: asyncio.Future[None] | None = None
-        """Resolved to cut the reconnect backoff short."""
-        self._close_reason = "the client was closed"
-        self._task = asyncio.create_task(keep_open(self, stubs))
-        # Not in the task itself, because a task that is cancelled before its first step never runs.
-        self._task.add_done_callback(self._closed)
+        self.link = driver.link(self)
 
     def trace(self) -> None:
         """Sends the trace context of later operations with their batches."""
         self._is_traced = True
-        self._pending.set_future_factory(partial(TracedFuture, self._loop))
+        self._pending.set_future_factory(self._driver.future_factory(is_traced=True))
 
     def set_single_node(self, *, is_single_node: bool) -> None:
         """Sets whether the cluster has only this stream's node, which changes how batches are sized."""
         self._pending.is_single_node = is_single_node
 
     @property
-    def is_open(self) -> bool:
-        """Whether the stream is open."""
-        return self._call is not None
-
-    @property
     def is_idle(self) -> bool:
         return not self._in_flight and self._pending.is_empty
 
-    def read(self, key: str) -> asyncio.Future[bytes | None]:
+    def read(self, key: str) -> Future[bytes | None]:
         future = self._pending.read(key)
         if self._may_send:
             self.wake()
         return future
 
-    def read_hot(self, key: str) -> asyncio.Future[bytes | None]:
+    def read_hot(self, key: str) -> Future[bytes | None]:
         """Queues a read that any owner of the key may serve."""
         future = self._pending.read_hot(key)
         if self._may_send:
             self.wake()
         return future
 
-    def read_leased(self, key: str) -> asyncio.Future[LeasedRead]:
+    def read_leased(self, key: str) -> Future[LeasedRead]:
         future = self._pending.read_leased(key)
         if self._may_send:
             self.wake()
@@ -207,13 +250,13 @@ class NodeStream:
         batches = self._in_flight.values()
         return [batch.keys[row] for batch in batches if batch.changed for row in batch.cancelled_rows()]
 
-    def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> asyncio.Future[Any]:
+    def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> Future[Any]:
         future = self._pending.write(key, value, ttl_ms, stale_ms)
         if self._may_send:
             self.wake()
         return future
 
-    def remove(self, key: str) -> asyncio.Future[bool]:
+    def remove(self, key: str) -> Future[bool]:
         future = self._pending.remove(key)
         if self._may_send:
             self.wake()
@@ -221,7 +264,7 @@ class NodeStream:
 
     def execute(
         self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int
-    ) -> asyncio.Future[Any]:
+    ) -> Future[Any]:
         """Executes an operation of any kind; returns the response of its unary call."""
         future = self._pending.execute(kind, key, operation, size)
         if self._may_send:
@@ -258,30 +301,16 @@ class NodeStream:
         """Makes the node unusable for `seconds`, even if it responds."""
         if self.is_usable:
             self.is_usable, self.is_avoided = False, True
-            self._loop.call_later(seconds, self._stop_avoiding)
+            self._driver.call_later(seconds, self._stop_avoiding)
 
     def _stop_avoiding(self) -> None:
         if self.is_avoided:
             self.is_usable, self.is_avoided = True, False
 
-    def probe(self, seconds: float) -> None:
-        """Replaces the connection unless the node sends something within `seconds`."""
-        if self._call is not None:
-            self._call.probe(seconds)
-
-    def close(self, reason: str | None = None) -> asyncio.Future[None]:
-        """Ends the stream and fails over its batches.
-
-        Returns a future that is cancelled when it has ended.
-        """
-        self._close_reason = reason or self._close_reason
-        self._task.cancel()
-        return self._task
-
-    def opened(self, call: ClientCall) -> None:
+    def opened(self, clock: ClockEstimate | None) -> None:
         self._busy = [0, 0, 0]
         self._is_ending = False
-        self._call = call
+        self.is_open, self._clock = True, clock
         self.is_usable, self.is_avoided = True, False
         self._dispatcher.opened(self)
         self.wake()
@@ -305,14 +334,14 @@ class NodeStream:
         self._end_if_safe()
 
     def _end_if_safe(self) -> None:
-        if self._call is not None and all(batch.idempotent for batch in self._in_flight.values()):
-            self._call.cancel()
+        if self.is_open and all(batch.idempotent for batch in self._in_flight.values()):
+            self.link.reopen()
 
     def ended(self) -> bool:
         """Called when the stream has ended; returns whether the node had responded on it."""
-        self._call = None
+        self.is_open, self._clock = False, None
         self._dictionaries = ReceivedDictionaries()
-        self._may_send = False
+        self._may_send = True
         had_responses, self._has_received = self._has_received, False
         return had_responses
 
@@ -322,6 +351,9 @@ class NodeStream:
         `maybe_executed` is whether the node may have executed the batches in flight.
         """
         self.is_usable = self.is_avoided = False
+        if self._settling is not None:
+            self._settling.fail(InternalError("internal error in the client; its log has the details"))
+            self._settling = None
         sent, waiting = list(self._in_flight.values()), self._pending.take_all()
         self._in_flight.clear()
         self._abandoned.clear()
@@ -331,80 +363,43 @@ class NodeStream:
         for batch in waiting:
             self._dispatcher.fail_over(self, batch, error)
 
-    def _closed(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled():
-            _log.error(
-                "bug in the client; %s will not be used again", self.address, exc_info=task.exception()
-            )
-        self.failed(Unavailable(self._close_reason))
+    def wake(self, after_callers: bool = False) -> None:
+        """Schedules `flush`; see `Link.schedule_flush`."""
+        self._may_send = not self.is_open
+        self.link.schedule_flush(after_callers=after_callers)
 
-    def begin_idle(self) -> asyncio.Future[None] | None:
-        """Returns a future that is done when an operation is requested; None if one is waiting already."""
-        if not self._pending.is_empty:
-            return None
-        self._waker = self._loop.create_future()
-        self._may_send = True
-        return self._waker
-
-    def end_idle(self) -> None:
-        self._waker = None
-        self._may_send = False
-
-    def wake(self) -> None:
-        """Schedules sending after all tasks that are ready now, so that their operations join the batch."""
-        self._may_send = False
-        if self._waker is not None and not self._waker.done():
-            self._waker.set_result(None)
-        elif self._has_one_caller:
-            # The last response woke no other caller, so a second iteration would add nothing to the batch.
-            self._has_one_caller = False
-            self._loop.call_soon(self._send)
-        elif self._call is not None:
-            self._loop.call_soon(self._loop.call_soon, self._send)
-
-    def _send(self) -> None:
+    def flush(self) -> None:
         """Sends the next message, and schedules the one after it.
 
         Stops if nothing can be sent, until `wake` is called because of a response or a new operation.
         """
-        call = self._call
-        if call is None or self._is_ending or call.stream.is_blocked:
+        if not self.is_open or self._is_ending or self.link.is_blocked():
             return
         has_just_received, self._has_just_received = self._has_just_received, False
         if has_just_received and self._in_flight and self._pending.is_single_node:
             # The node has work in the meantime, and gets fewer, larger messages.
-            self._loop.call_soon(self._send)
+            self.wake()
             return
-        try:
-            busy = self._busy
-            batches = self._pending.take(
-                self._has_room,
-                busy[MULTI_KEY] < MULTI_KEY_WINDOW,
-                self._keys[False],
-                self._keys[True],
-                has_writes_in_flight=busy[CHANGES] > 0,
-                has_backlog=self._has_backlog,
-            )
-            if not batches:
-                self._may_send = True
-                return
-            wanted = [
-                part
-                for batch in batches
-                if (part := self._dispatcher.sendable(batch, call.has_clock)) is not None
-            ]
-            if wanted:
-                call.stream.send(self._request(wanted, call).SerializeToString())
-            if len(self._in_flight) == 1 and self._pending.is_empty:
-                # Another `_send` would find nothing to do. The next operation schedules one.
-                self._may_send = True
-            elif self._pending.is_single_node:
-                self._loop.call_soon(self._send)
-            else:
-                self.wake()
-        except Exception:
-            _log.exception("bug in the client; reopening the stream to %s", self.address)
-            call.cancel()
+        busy = self._busy
+        batches = self._pending.take(
+            self._has_room,
+            busy[MULTI_KEY] < MULTI_KEY_WINDOW,
+            self._keys[False],
+            self._keys[True],
+            has_writes_in_flight=busy[CHANGES] > 0,
+            has_backlog=self._has_backlog,
+        )
+        wanted = [
+            part
+            for batch in batches
+            if (part := self._dispatcher.sendable(batch, self._clock is not None)) is not None
+        ]
+        if wanted:
+            self.link.send(self._request(wanted).SerializeToString(), wanted)
+        if not batches or (len(self._in_flight) == 1 and self._pending.is_empty):
+            self._may_send = True
+        else:
+            self.wake(after_callers=not self._pending.is_single_node)
 
     @property
     def _has_room(self) -> bool:
@@ -422,12 +417,12 @@ class NodeStream:
             batch.is_multi_key and batch.changed for batch in self._in_flight.values()
         )
 
-    def _request(self, batches: list[Batch], call: ClientCall) -> pb.ExchangeRequest:
+    def _request(self, batches: list[Batch]) -> pb.ExchangeRequest:
         """Returns one message for all the batches, which are in flight from now on."""
         request = pb.ExchangeRequest()
         for batch in batches:
             self._last_id += 1
-            batch.mark_sent(self._loop.time(), self.address, deduplicates=call.has_clock)
+            batch.mark_sent(self._driver.time(), self.address, deduplicates=self._clock is not None)
             self._in_flight[self._last_id] = batch
             self._busy[batch.slot] += 1
             self._keys[batch.is_multi_key] += len(batch.keys)
@@ -436,11 +431,11 @@ class NodeStream:
             left_ms = max(1, int((batch.failover_at - batch.sent_at) * 1_000 + 0.5))
             if self._hedging and type(batch) in HEDGED and not batch.tried:
                 delay = self._hedging[batch.is_multi_key].delay()
-                self._loop.call_later(delay, self._hedge, first + number)
+                self._driver.call_later(delay, partial(self._hedge, first + number))
             own = request.more.add() if number else request
             batch.fill(own, first + number, left_ms)
-            if batch.changed:
-                own.deadline_ms = call.clock.deadline_ms(batch.expires_at)
+            if batch.changed and self._clock is not None:
+                own.deadline_ms = self._clock.deadline_ms(batch.expires_at)
             if self._is_traced:
                 own.traceparents.extend(batch.traces())
         return request
@@ -449,8 +444,8 @@ class NodeStream:
         response = pb.ExchangeResponse.FromString(message)
         batch_id: int = response.batch_id
         self.is_usable, self._has_received = not self.is_avoided, True
-        if self._call is not None:
-            self._call.clock.observe(response.clock_ms)
+        if self._clock is not None:
+            self._clock.observe(response.clock_ms)
         if batch_id in self._in_flight:
             # While this reference exists, protobuf need not wrap the field again for each access.
             columns: Any = response.get if isinstance(self._in_flight[batch_id], ReadBatch) else None
@@ -460,22 +455,19 @@ class NodeStream:
             batch = self._forget(batch_id)
             self._has_just_received |= not batch.is_multi_key
             if self._hedging and type(batch) in HEDGED:
-                self._hedging[batch.is_multi_key].record(self.address, self._loop.time() - batch.sent_at)
+                self._hedging[batch.is_multi_key].record(self.address, self._driver.time() - batch.sent_at)
             if columns is not None and batch.is_multi_key and (values := columns.values):
                 self._pending.record_value_size(len(values[0]))
-            try:
-                self._dispatcher.on_response(self, batch, response)
-            except Exception:
-                batch.fail(InternalError("internal error in the client; its log has the details"))
-                raise
-            self._has_one_caller = self.is_idle and len(batch.receiver.awaited()) == 1
+            self._settling = batch
+            self._dispatcher.on_response(self, batch, response)
+            self._settling = None
         elif (late := self._abandoned.pop(batch_id, None)) is not None:
             for lease in response.get.leases:
                 self._dispatcher.release_lease(late.keys[lease.index], lease.token)
         elif response.HasField("dictionary"):
             self._dictionaries.add(response.dictionary)
-        if self._may_send and not self._has_one_caller:
-            self.wake()
+        if self._may_send and not self.is_idle:
+            self.wake(after_callers=True)
 
     def _forget(self, batch_id: int) -> Batch:
         batch = self._in_flight.pop(batch_id)

@@ -1,10 +1,10 @@
-"""Routes batched operations to the nodes that own their keys, with failover and hedging."""
+"""Routes batched operations to the nodes that own their keys, with failover and hedging. It does no I/O."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
 from cacheservice.client.batching.abandoned import AbandonedCall, AbandonedWrites
 from cacheservice.client.batching.batch import (
@@ -21,17 +21,16 @@ from cacheservice.client.batching.batch import (
     ReleaseLease,
     WriteBatch,
 )
-from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCallers
+from cacheservice.client.batching.callers import Future, MultiKeyCaller, SingleKeyCallers
 from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.lease_waits import await_leased_read, await_leased_reads
-from cacheservice.client.batching.node_stream import Dispatcher, NodeStream
-from cacheservice.client.cluster.nodes import CUT_OFF, MAX_REFUSALS, PENALTY_SECONDS, Nodes
+from cacheservice.client.batching.node_stream import Dispatcher, Driver, NodeStream
+from cacheservice.client.cluster.nodes import CUT_OFF, MAX_REFUSALS, PENALTY_SECONDS, Nodes, outcome_unknown
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, NotReady, Unauthenticated, Unavailable
-from cacheservice.otel import TracedFuture, sdk
+from cacheservice.otel import sdk
 from cacheservice.ring import Ring
 from cacheservice.rpc.channel import PROBE_SECONDS
 from cacheservice.v1 import cache_pb2 as pb
@@ -48,35 +47,55 @@ CHECK_SECONDS = 0.05
 """Interval at which batches are checked for having waited too long."""
 
 
+class Operations(Protocol):
+    """The operations of a Router. A blocking client has them as coroutines that never suspend."""
+
+    def deadlines(self) -> Deadlines: ...
+    def read(self, key: str) -> Awaitable[bytes | None]: ...
+    def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> Awaitable[SetResult]: ...
+    def remove(self, key: str) -> Awaitable[bool]: ...
+    def execute(
+        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int, nearest: bool
+    ) -> Awaitable[Any]: ...
+    def read_many(
+        self, keys: list[str], deadlines: Deadlines, nearest: bool = False, kind: type[ReadBatch] = ReadBatch
+    ) -> Awaitable[dict[str, Any]]: ...
+    def write_many(
+        self, keys: list[str], values: list[bytes], ttl_ms: int, deadlines: Deadlines
+    ) -> Awaitable[dict[str, SetResult]]: ...
+    def remove_many(self, keys: list[str], deadlines: Deadlines) -> Awaitable[dict[str, bool]]: ...
+
+
 class Router(Dispatcher):
     """Keeps a stream to each node, and fails batches over to the next node until their deadline.
 
-    It is bound to the event loop in which it is created. `nearest` is whether replicas may serve single-key
-    reads. `leased` is the batch type for reads that ask for leases.
+    It is the core of both clients, and not thread-safe. `nearest` is whether replicas may serve single-key
+    reads. `leased` is the batch type for reads that ask for leases. `release_lease` gets the leases that no
+    caller takes; by default the router makes one attempt to release each.
     """
 
     def __init__(
         self,
         nodes: Nodes,
-        watch: TopologyWatch,
+        driver: Driver,
         timeout: float,
         hot: KnownHotKeys,
         leased: type[LeasedReadBatch],
-        release_lease: ReleaseLease,
+        release_lease: ReleaseLease | None = None,
         *,
         nearest: bool = False,
-        hedging: Mapping[bool, Hedging],
+        hedges: bool = False,
     ) -> None:
         self._release_lease = release_lease
-        self._loop = asyncio.get_running_loop()
-        self._hedging = hedging
+        self.driver = driver
+        self._new_future = driver.future_factory(is_traced=False)
+        self._hedging = {False: Hedging(), True: Hedging()} if hedges else {}
         self._leased = leased
         self._nodes = nodes
         self._hot = hot
         self._nearest = nearest
-        self._watch = watch
         self._timeout = timeout
-        self._placement: Placement | None = None
+        self.placement: Placement | None = None
         self._ring: Ring | None = None
         """The hash ring by which keys are routed; None while the topology is unknown."""
         self._replication_factor = 0
@@ -87,11 +106,10 @@ class Router(Dispatcher):
         self._streams: dict[str, NodeStream] = {}
         self._leaving: list[NodeStream] = []
         """Streams to departed nodes. They get no new operations, and are closed when idle."""
-        self._closing: set[asyncio.Future[None]] = set()
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
-        self.abandoned = AbandonedWrites(self._send_revocation)
-        self._checking: asyncio.TimerHandle | None = None
+        self.abandoned = AbandonedWrites()
+        self._is_checking = False
         self._skipped_check = False
         self._is_closed = False
         self.is_traced = False
@@ -100,11 +118,16 @@ class Router(Dispatcher):
     def trace(self) -> None:
         """Makes later batches carry their operations' trace context. Any thread may call this."""
         self.is_traced = True
+        self._new_future = self.driver.future_factory(is_traced=True)
         for stream in list(self._streams.values()):
             stream.trace()
 
     def release_lease(self, key: str, token: bytes) -> None:
-        self._release_lease(key, token)
+        if self._release_lease is not None:
+            self._release_lease(key, token)
+        else:
+            release = pb.KeyOperation(release=pb.ReleaseLeaseRequest(key=key, lease_token=token))
+            self._send_operation(key, release)
 
     def stream(self, key: str) -> NodeStream:
         """Returns the stream of the preferred node for the key: its primary, if that is usable."""
@@ -118,15 +141,15 @@ class Router(Dispatcher):
     def _find(self, key: str) -> NodeStream:
         """Chooses a node for the key, and caches the choice for `stream` if it is the primary."""
         stream = self._choose(key, frozenset()) or self._stream(self._candidates(key)[0])
-        if self._placement is None:
+        if self.placement is None:
             self._default_stream = stream
-        elif self._ring is not None and stream.address == self._placement.owners(key)[0]:
+        elif self._ring is not None and stream.address == self.placement.owners(key)[0]:
             self._by_owners[self._ring.owners(key, self._replication_factor)] = stream
         return stream
 
     def nearest_stream(self, key: str) -> NodeStream:
         """Returns the stream of the preferred node for a read that a replica may serve."""
-        placement = self._placement
+        placement = self.placement
         stream = None if placement is None else self._streams.get(placement.nearest(key))
         return stream if stream is not None and stream.is_usable else self.stream(key)
 
@@ -141,28 +164,42 @@ class Router(Dispatcher):
         if first is self._default_stream:
             return first
         owner_choice = self._hot.owner_choice(key)
-        if not owner_choice or self._placement is None or first.has_pending_write(key):
+        if not owner_choice or self.placement is None or first.has_pending_write(key):
             return first
-        readers = self._placement.readers(key)
+        readers = self.placement.readers(key)
         streams = [
             stream for address in readers if (stream := self._streams.get(address)) and stream.is_usable
         ]
         return streams[int(owner_choice * len(streams))] if streams else first
 
-    def read(self, key: str) -> asyncio.Future[bytes | None]:
-        """Reads the key from its primary; if it is hot, from one of its owners."""
+    def read(self, key: str) -> Future[bytes | None]:
+        """Reads the key from its primary, or its nearest owner. Any owner may serve a hot key."""
+        if self._nearest:
+            return self.nearest_stream(key).read(key)
         if self._hot.entries and key in self._hot:
             return self.hot_stream(key).read_hot(key)
         return self.stream(key).read(key)
+
+    def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> Future[SetResult]:
+        return self.stream(key).write(key, value, ttl_ms, stale_ms)
+
+    def remove(self, key: str) -> Future[bool]:
+        return self.stream(key).remove(key)
+
+    def execute(
+        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int, nearest: bool
+    ) -> Future[Any]:
+        """Executes an operation whose value has `size` bytes; returns the response of its unary call."""
+        stream = self.nearest_stream(key) if nearest else self.stream(key)
+        return stream.execute(kind, key, operation, size)
 
     def read_many(
         self,
         keys: list[str],
         deadlines: Deadlines,
-        *,
         nearest: bool = False,
         kind: type[ReadBatch] = ReadBatch,
-    ) -> asyncio.Future[dict[str, Any]]:
+    ) -> Future[dict[str, Any]]:
         """Reads distinct keys, and returns the results of the hits. `kind` determines the result type."""
         caller = self._caller(keys)
         best = self.nearest_stream if nearest else self.stream
@@ -179,16 +216,19 @@ class Router(Dispatcher):
 
     def read_many_leased(self, keys: list[str]) -> Awaitable[dict[str, LeasedRead]]:
         """Reads distinct keys, and asks for the leases of the misses."""
+        return await_leased_reads(self.start_leased_reads(keys))
+
+    def start_leased_reads(self, keys: list[str]) -> LeasedMultiKeyCaller:
         deadlines = self.deadlines()
         caller = LeasedMultiKeyCaller(self._new_future(), len(keys), self.release_lease)
         for stream, rows in self._by_stream(keys).items():
             for chunk in _chunks(rows):
                 stream.add(self._leased(_select_rows(keys, chunk), caller, deadlines))
-        return await_leased_reads(caller)
+        return caller
 
     def write_many(
         self, keys: list[str], values: list[bytes], ttl_ms: int, deadlines: Deadlines
-    ) -> asyncio.Future[dict[str, SetResult]]:
+    ) -> Future[dict[str, SetResult]]:
         """Writes distinct keys; returns the result of each."""
         caller = self._caller(keys)
         for stream, rows in self._by_stream(keys).items():
@@ -201,7 +241,7 @@ class Router(Dispatcher):
                 )
         return caller.future
 
-    def remove_many(self, keys: list[str], deadlines: Deadlines) -> asyncio.Future[dict[str, bool]]:
+    def remove_many(self, keys: list[str], deadlines: Deadlines) -> Future[dict[str, bool]]:
         """Deletes distinct keys; returns for each whether there was an entry."""
         caller = self._caller(keys)
         for stream, rows in self._by_stream(keys).items():
@@ -221,7 +261,7 @@ class Router(Dispatcher):
         If nodes were `tried`, they are left out, and so are keys for which no other node is left.
         """
         rows: dict[NodeStream, list[int]] = {}
-        if keys and not tried and (self._placement is None or self._placement.is_one_node):
+        if keys and not tried and (self.placement is None or self.placement.is_one_node):
             return {self.stream(keys[0]): list(range(len(keys)))}
         best = best or self.stream
         for row, key in enumerate(keys):
@@ -231,13 +271,13 @@ class Router(Dispatcher):
         return rows
 
     def deadlines(self) -> Deadlines:
-        return self._deadlines(self._loop.time() + self._timeout, NONE_TRIED)
+        return self._deadlines(self.driver.time() + self._timeout, NONE_TRIED)
 
     def place(self, placement: Placement) -> None:
         """Routes later operations by a new ring and its members' addresses."""
         if self._is_closed:
             return
-        self._placement = placement
+        self.placement = placement
         self._ring, self._replication_factor = placement.ring, placement.copies
         self._by_owners.clear()
         wanted = set(self._nodes.addresses).difference(placement.dead)
@@ -258,12 +298,10 @@ class Router(Dispatcher):
         Not earlier: another node would retry a write that the leaving node is still working on. When that
         node completes it too, it would overwrite later writes.
         """
-        dead = frozenset() if self._placement is None else self._placement.dead
+        dead = frozenset() if self.placement is None else self.placement.dead
         for stream in [stream for stream in self._leaving if stream.is_idle or stream.address in dead]:
             self._leaving.remove(stream)
-            closing = stream.close(f"{stream.address} is no longer in the cluster")
-            self._closing.add(closing)
-            closing.add_done_callback(self._closing.discard)
+            stream.link.close(f"{stream.address} is no longer in the cluster")
 
     def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
         """Returns the rows that may be sent now, so that no abandoned write takes effect after a later one.
@@ -289,7 +327,7 @@ class Router(Dispatcher):
             if self.abandoned.by_key or self.abandoned.calls:
                 for row, key in enumerate(batch.keys):
                     try:
-                        if self.abandoned.blocks(key):
+                        if self.abandoned.blocks(key, self._send_operation):
                             blocked.add(key)
                     except Unavailable as error:
                         batch.receiver.failed(row, key, error)
@@ -311,7 +349,30 @@ class Router(Dispatcher):
     def blocked_keys(self, is_written: Callable[[str], bool]) -> set[str]:
         """Returns the keys of abandoned writes that an invalidation must wait for. Raises Unavailable."""
         keys = [key for key in self.abandoned.by_key if is_written(key)]
-        return {*filter(is_written, self.cancelled_keys()), *filter(self.abandoned.blocks, keys)}
+        revoking = [key for key in keys if self.abandoned.blocks(key, self._send_operation)]
+        return {*filter(is_written, self.cancelled_keys()), *revoking}
+
+    def blocks(self, key: str) -> bool:
+        """Whether a unary write of the key must wait for an abandoned one. Raises Unavailable."""
+        return self.abandoned.blocks(key, self._send_operation) or key in self.cancelled_keys()
+
+    def take_over(self, abandoned: AbandonedWrites, sent: Sequence[Batch] = ()) -> None:
+        """Continues the work of another router: its abandoned writes, and the writes that it had `sent`."""
+        self.abandoned.update(abandoned)
+        for batch in sent:
+            batch.maybe_executed = True
+            batch.error = Unavailable("the connection was closed because a call was interrupted")
+            self.abandoned.add_batch(batch, batch.deadline)
+            if batch.is_deduplicated and not batch.is_multi_key:
+                self._postponed.append(batch)
+                continue
+            # A multi-key operation may have had further batches, which are lost.
+            for future in batch.receiver.awaited():
+                if not future.done():
+                    future.set_exception(outcome_unknown(batch.node, batch.error))
+        self.abandoned.expire(self.driver.time())
+        self._route_postponed()
+        self._schedule_check()
 
     def abandon(self, key: str, request_id: int, expires_at: float) -> None:
         """Records a unary write that may be executed until `expires_at`, although its caller has given up."""
@@ -324,7 +385,8 @@ class Router(Dispatcher):
         self.abandoned.calls.append(call)
         self._schedule_check()
 
-    def _send_revocation(self, key: str, operation: pb.KeyOperation) -> asyncio.Future[Any]:
+    def _send_operation(self, key: str, operation: pb.KeyOperation) -> Future[Any]:
+        """Queues a release or a revocation. The latter has the request id of the write that it revokes."""
         future = self._new_future()
         batch = OperationBatch([key], [operation], SingleKeyCallers([future]), self.deadlines())
         batch.request_id = operation.delete.attempt.request_id
@@ -336,7 +398,7 @@ class Router(Dispatcher):
         for batch in postponed:
             if self._is_closed:
                 batch.fail(Unavailable("the client was closed"))
-            elif self._loop.time() >= batch.deadline:
+            elif self.driver.time() >= batch.deadline:
                 batch.fail(batch.error or DeadlineExceeded("an earlier write of the key did not end in time"))
             else:
                 batch.tried = frozenset()
@@ -345,9 +407,9 @@ class Router(Dispatcher):
                     stream.add(batch.select(rows))
 
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
-        placement = self._placement
+        placement = self.placement
         if placement is not None and response.ring_epoch != placement.epoch and stream not in self._leaving:
-            self._watch.on_ring_mismatch(stream.address, response.ring_epoch)
+            self.driver.on_ring_mismatch(stream.address, response.ring_epoch)
         if response.HasField("refused"):
             error = from_status(response.refused)
             if isinstance(error, Unauthenticated) and not batch.rounds:
@@ -410,16 +472,16 @@ class Router(Dispatcher):
             maybe_executed
             and batch.changed
             and batch.is_deduplicated
-            and self._loop.time() < batch.failover_at
+            and self.driver.time() < batch.failover_at
         ):
-            self.abandoned.add_batch(batch)
+            self.abandoned.add_batch(batch, batch.failover_at)
         if batch.is_in_doubt and not batch.is_deduplicated:
             batch.fail(error)
             return
         tried = batch.tried | {stream.address}
         rows_by_stream = {}
         rounds = batch.rounds
-        if not self._is_closed and self._loop.time() < batch.deadline:
+        if not self._is_closed and self.driver.time() < batch.deadline:
             rows_by_stream = self._by_stream(batch.keys, tried)
             limit = MAX_REFUSALS if isinstance(error, NotReady) else 1
             may_repeat = rounds < limit or isinstance(error, DeadlineExceeded)
@@ -454,7 +516,7 @@ class Router(Dispatcher):
         """Pings the stream's connection and all idle ones, since each dead one would cost another timeout."""
         seconds = min(PROBE_SECONDS, max(MIN_PROBE_SECONDS, self._timeout / 2))
         for each in (stream, *[other for other in self._streams.values() if other.is_idle]):
-            each.probe(seconds)
+            each.link.probe(seconds)
 
     def hedge(self, stream: NodeStream, batch: Batch) -> None:
         """Sends the reads of a slow batch to a second owner of each key.
@@ -485,35 +547,25 @@ class Router(Dispatcher):
 
     def _other_owner(self, key: str, stream: NodeStream) -> NodeStream | None:
         """Returns a usable stream to another owner of the key; to any other node if owners are unknown."""
-        placement = self._placement
+        placement = self.placement
         addresses = self._nodes.addresses if placement is None else placement.owners(key)
         others = (self._stream(address) for address in addresses if address != stream.address)
         return next((other for other in others if other.is_usable), None)
 
-    def seconds_left(self, deadlines: Deadlines) -> float:
-        """Returns the seconds until the callers' deadline; negative once it has passed."""
-        return deadlines[0] - self._loop.time()
-
-    def close(self) -> Awaitable[object]:
-        """Closes all streams; done when their sockets are closed."""
+    def close(self) -> None:
+        """Closes all streams. Their operations fail."""
         self._is_closed = True
         self._route_postponed()
-        if self._checking is not None:
-            self._checking.cancel()
-        streams = [*self._streams.values(), *self._leaving]
-        closing = [*(stream.close() for stream in streams), *self._closing]
+        for stream in (*self._streams.values(), *self._leaving):
+            stream.link.close("the client was closed")
         self._streams.clear()
         self._leaving.clear()
         self._by_owners.clear()
-        self._placement = self._ring = self._default_stream = None
-        return asyncio.gather(*closing, return_exceptions=True)
+        self.placement = self._ring = self._default_stream = None
 
     def _caller(self, keys: Sequence[str]) -> MultiKeyCaller:
         self._schedule_check()
         return MultiKeyCaller(self._new_future(), len(keys))
-
-    def _new_future(self) -> asyncio.Future[Any]:
-        return TracedFuture(self._loop) if self.is_traced else self._loop.create_future()
 
     def _choose(self, key: str, tried: frozenset[str]) -> NodeStream | None:
         """Returns the key's first node that was not tried: a usable one, or else one that responds."""
@@ -522,7 +574,7 @@ class Router(Dispatcher):
 
     def _candidates(self, key: str) -> Sequence[str]:
         """Addresses of all nodes, the owners of the key first."""
-        owners = self._placement.owners(key) if self._placement is not None else ()
+        owners = self.placement.owners(key) if self.placement is not None else ()
         return list(dict.fromkeys((*owners, *self._nodes.addresses)))
 
     def _stream(self, address: str) -> NodeStream:
@@ -532,7 +584,7 @@ class Router(Dispatcher):
                 raise Unavailable("the client is closed")
             stream = self._streams[address] = NodeStream(
                 address,
-                self._nodes.at(address),
+                self.driver,
                 self,
                 self._leased,
                 nearest=self._nearest,
@@ -543,26 +595,20 @@ class Router(Dispatcher):
         return stream
 
     def _deadlines(self, deadline: float, tried: frozenset[str]) -> Deadlines:
-        """Returns a batch's deadlines.
-
-        It fails over after half the remaining time if another node is left.
-        """
         self._schedule_check()
-        now = self._loop.time()
-        others = len(self._nodes.addresses) - len(tried)
-        return deadline, now + (deadline - now) / 2 if others > 1 else deadline
+        return deadlines_for(self.driver.time(), deadline, len(self._nodes.addresses) - len(tried))
 
     def _schedule_check(self) -> None:
         """Starts checking deadlines, which continues until no operation is waiting."""
-        if self._checking is None:
-            due = self._loop.time() + CHECK_SECONDS
-            self._checking = self._loop.call_later(CHECK_SECONDS, self._check, due)
+        if not (self._is_checking or self._is_closed):
+            self._is_checking = True
+            self.driver.call_later(CHECK_SECONDS, partial(self._check, self.driver.time() + CHECK_SECONDS))
 
     def _check(self, due: float) -> None:
-        """Checks deadlines. If the event loop was blocked, it first processes responses that have arrived."""
+        """Checks deadlines. If the driver was held up, it first processes responses that have arrived."""
         sdk.detect()
-        self._checking = None
-        now = self._loop.time()
+        self._is_checking = False
+        now = self.driver.time()
         self._skipped_check = now - due >= CHECK_SECONDS and not self._skipped_check
         streams = [*self._streams.values(), *self._leaving]
         if not self._skipped_check:
@@ -571,8 +617,13 @@ class Router(Dispatcher):
         self.abandoned.expire(now)
         self._route_postponed()
         self._close_departed()
-        if self.abandoned.by_key or self.abandoned.calls or not all(stream.is_idle for stream in streams):
+        if self.abandoned or not all(stream.is_idle for stream in streams):
             self._schedule_check()
+
+
+def deadlines_for(now: float, deadline: float, untried: int) -> Deadlines:
+    """Returns a batch's deadlines: it fails over after half its time if more than one node is `untried`."""
+    return deadline, now + (deadline - now) / 2 if untried > 1 else deadline
 
 
 def _select_rows(column: list[Item], rows: Sequence[int]) -> list[Item]:

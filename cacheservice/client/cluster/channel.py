@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from cacheservice.certificates import Certificates
 from cacheservice.client.cluster.deadlines import DeadlineChannel
-from cacheservice.rpc.channel import ClientCall, ConnectFailed, node_connector, stub
+from cacheservice.rpc.channel import BlockingChannel, Channel, ClientCall, ConnectFailed, node_connector, stub
 from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, topics_pb2
 from cacheservice.wire import EXCHANGE, from_call
 
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from cacheservice.v1.topics_pb2_grpc import TopicServiceAsyncStub
 
 MAX_MESSAGE_BYTES = 1024 * 1024 * 1024
+FIRST_PAUSE_SECONDS = 0.1
+"""Minimum pause before an Exchange stream is reopened."""
+LONGEST_PAUSE_SECONDS = 2.0
 
 
 class NodeStubs:
@@ -33,19 +36,26 @@ class NodeStubs:
         traceparent: Callable[[], str] = str,
         more_headers: Callable[[], bytes] = bytes,
         exchange_header: Callable[[], bytes] = bytes,
+        channel_type: type[Channel | BlockingChannel] = Channel,
     ) -> None:
         """The callables return a call's trace context, its extra headers, and those of Exchange streams."""
         self._exchange_header = exchange_header
-        self._address = address
-        self._connector = node_connector(MAX_MESSAGE_BYTES, certificates, more_headers=more_headers)
-        self._channel = DeadlineChannel(address, self._connector, traceparent)
+        self.address = address
+        self.connector = node_connector(MAX_MESSAGE_BYTES, certificates, more_headers=more_headers)
+        channel = channel_type(address, self.connector, traceparent)
+        self._channel = DeadlineChannel(address, channel)
         self.connect_error = ""
         """Why the last attempt to open an Exchange stream failed; empty if it worked."""
-        self.deduplicates = False
+        self.has_clock = False
+        """Whether the node has reported its clock on an Exchange stream."""
+        self.connect = channel.connect
+        self.probe = channel.probe
+        self.close = channel.close
+
+    @property
+    def deduplicates(self) -> bool:
         """Whether the node is known to honour request ids, as all do that report their clock."""
-        self.connect = self._channel.connect
-        self.probe = self._channel.probe
-        self.close = self._channel.close
+        return self.has_clock or self._channel.has_clock
 
     @cached_property
     def cache(self) -> CacheServiceAsyncStub:
@@ -67,19 +77,25 @@ class NodeStubs:
     def topics(self) -> TopicServiceAsyncStub:
         return stub(self._channel, topics_pb2.DESCRIPTOR, "TopicService")  # type: ignore[no-any-return]
 
+    def exchange_head(self) -> bytes:
+        """Returns the encoded request headers of a new Exchange stream."""
+        return self.connector.authorized(
+            self.connector.head(EXCHANGE, self.address) + self._exchange_header()
+        )
+
     async def exchange(
         self, on_message: Callable[[bytes], None], on_writable: Callable[[], None], seconds: float
     ) -> ClientCall:
         """Opens an Exchange stream on a connection of its own; raises ConnectFailed if that fails."""
         try:
-            call = await self._connector.open_pipeline(
-                self._address, EXCHANGE, on_message, on_writable, seconds, self._exchange_header()
+            call = await self.connector.open_pipeline(
+                self.address, EXCHANGE, on_message, on_writable, seconds, self._exchange_header()
             )
         except ConnectFailed as failure:
             self.connect_error = from_call(*failure.status).message
             raise
         self.connect_error = ""
-        self.deduplicates = call.has_clock
+        self.has_clock = call.has_clock
         return call
 
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Any
 
-from cachetools import TTLCache
 from google.rpc.code_pb2 import DEADLINE_EXCEEDED
 
-from cacheservice.rpc.channel import CallFailed, Channel, ConnectFailed, Connector, encode_headers
-from cacheservice.rpc.deadlines import DEADLINE_HEADER, ServerClock
+from cacheservice.rpc.channel import (
+    BlockingChannel,
+    CallFailed,
+    Channel,
+    ConnectFailed,
+    encode_headers,
+)
+from cacheservice.rpc.deadlines import DEADLINE_HEADER, ClockEstimate
 from cacheservice.wire import from_call
 
 MAX_CLOCKS = 256
@@ -23,15 +27,19 @@ _SERVICES = ("CacheService", "CollectionService", "TopicService")
 _HARMLESS_IF_LATE = ("Get", "BatchGet", "Scan", "RenewLeases", "ReleaseLease")
 
 
-class DeadlineChannel(Channel):
-    """A channel whose writes carry DEADLINE_HEADER. A node refuses the first one, and reports its clock."""
+class DeadlineChannel:
+    """Adds DEADLINE_HEADER to a channel's writes. A node refuses the first one, and reports its clock."""
 
-    def __init__(self, target: str, connector: Connector, traceparent: Callable[[], str] = str) -> None:
-        super().__init__(target, connector, traceparent)
-        self._clocks: TTLCache[str, ServerClock] = TTLCache(MAX_CLOCKS, READING_SECONDS)
+    def __init__(self, target: str, channel: Channel | BlockingChannel) -> None:
+        self._target = target
+        self._channel = channel
+        self.unary_stream = channel.unary_stream if isinstance(channel, Channel) else None
+        self.has_clock = False
+        self._clocks: dict[str, tuple[ClockEstimate, float]] = {}
+        """The clocks by id, with their times of expiry. Threads share it, so it is replaced, not changed."""
 
-    def unary_unary(self, path: str, *codecs: Any, **options: Any) -> Callable[..., Awaitable[Any]]:
-        call = super().unary_unary(path, *codecs, **options)
+    def unary_unary(self, path: str, *codecs: Any) -> Callable[..., Awaitable[Any]]:
+        call = self._channel.unary_unary(path, *codecs)
         service, _, method = path.rpartition("/")
         is_write = method == "Flush" or (service.endswith(_SERVICES) and method not in _HARMLESS_IF_LATE)
         return partial(self._write, call) if is_write else call
@@ -41,28 +49,33 @@ class DeadlineChannel(Channel):
     ) -> Any:
         if timeout is None:
             return await call(request)
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        while (left := deadline - loop.time()) > 0:
+        now = self._channel.time
+        deadline = now() + timeout
+        while (left := deadline - now()) > 0:
             try:
                 return await call(request, timeout=left, headers=self._header(deadline, left))
             except CallFailed as failure:
                 reading = from_call(*failure.status).metadata
                 if "clock_id" not in reading:
                     if failure.status.code == DEADLINE_EXCEEDED:
-                        self._clocks.clear()  # A reading that came late shortens every deadline.
+                        self._clocks = {}  # A reading that came late shortens every deadline.
                     raise
-            clock = ServerClock()
+            await self._channel.sleep(0.001)  # uvloop caches its time, which may be from before the reading.
+            clock = ClockEstimate(now)
             clock.observe(max(1, int(reading["clock_ms"])))
-            await clock.is_known
-            self._clocks[reading["clock_id"]] = clock
+            self.has_clock = True
+            recent = dict(list(self._clocks.items())[1 - MAX_CLOCKS :])
+            self._clocks = recent | {reading["clock_id"]: (clock, now() + READING_SECONDS)}
         raise ConnectFailed(f"the call did not reach {self._target} in time", DEADLINE_EXCEEDED)
 
     def _header(self, deadline: float, left: float) -> bytes:
         # Rounded down, because nodes cache the headers that they have decoded.
         step = 16 if left > 0.2 else 1
-        clocks = [(name, self._clocks.get(name)) for name in self._clocks]
-        times = [f"{name}={clock.deadline_ms(deadline) // step * step}" for name, clock in clocks if clock]
+        times = [
+            f"{name}={clock.deadline_ms(deadline) // step * step}"
+            for name, (clock, expires_at) in self._clocks.items()
+            if expires_at > deadline - left
+        ]
         return _encoded_header(",".join(times) or "unknown")
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import struct
+from importlib import import_module
+
 from cacheservice.compressed import (
     DICTIONARY_BYTES,
     MAX_DICTIONARIES,
@@ -33,14 +36,14 @@ class ReceivedDictionaries:
         """Stores the dictionary, replacing any earlier one with the same number."""
         try:
             self._decompressors[dictionary.number] = Decompressor(_checked_data(dictionary))
-        except Exception as error:
+        except _malformed_input_errors() as error:
             raise ConnectionError(f"the node has sent an unusable dictionary: {error!r}") from error
 
     def decompress(self, columns: pb.GetResultColumns) -> None:
         """Decompresses the compressed values of a read response in place."""
         try:
             self._decompress(columns)
-        except Exception as error:
+        except _malformed_input_errors() as error:
             raise ConnectionError(
                 f"the node has sent values that cannot be decompressed: {error!r}"
             ) from error
@@ -57,6 +60,11 @@ class ReceivedDictionaries:
             decompressed = self._decompressors[number].decompress_all([received[row] for row in rows])
             for index, row in enumerate(rows):
                 values[row] = decompressed[index]
+
+
+def _malformed_input_errors() -> tuple[type[Exception], ...]:
+    errors = ValueError, LookupError, ImportError, struct.error
+    return (*errors, import_module("zstandard").ZstdError) if has_zstandard() else errors
 
 
 def _checked_data(dictionary: pb.Dictionary) -> bytes:

@@ -25,7 +25,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_ATTEMPT_SECONDS
 from cacheservice.otel import sdk
-from cacheservice.rpc.channel import CallFailed, ConnectFailed, encode_headers
+from cacheservice.rpc.channel import BlockingChannel, CallFailed, Channel, ConnectFailed, encode_headers
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 from cacheservice.wire import CLUSTER_HEADER, from_call
 
@@ -51,6 +51,8 @@ class Nodes:
     A node that does not respond or is cut off is tried last for a second. For a single event loop.
     """
 
+    channel_type: type[Channel | BlockingChannel] = Channel
+
     def __init__(
         self,
         targets: Sequence[str],
@@ -68,9 +70,10 @@ class Nodes:
             raise ValueError("a client needs the address (HOST:PORT) of at least one node")
         self.targets = tuple(dict.fromkeys(map(_checked, targets)))
         self._timeout = timeout
+        self.time = self.channel_type.time
         self.certificates = certificates
         self._traceparent = traceparent
-        self.exchange_header: Callable[[], bytes] = dictionaries_header if decompresses else bytes
+        self._exchange_header: Callable[[], bytes] = dictionaries_header if decompresses else bytes
         """Returns the additional request header of Exchange streams."""
         self._stubs: dict[str, NodeStubs] = {}
         self.addresses: Sequence[str] = self.targets
@@ -79,13 +82,10 @@ class Nodes:
         self._member_addresses: set[str] = set()
         """The addresses that belong or belonged to a member, as opposed to a load balancer."""
         self._cluster_header = b""
+        """The header with the expected cluster id, so that nodes of other clusters refuse calls."""
         self._turn = 0
         self._closing: set[asyncio.Task[None]] = set()
         self._is_closed = False
-
-    def cluster_header(self) -> bytes:
-        """Returns the header with the expected cluster id, so that nodes of other clusters refuse calls."""
-        return self._cluster_header
 
     def _headers_for(self, address: str) -> bytes:
         return self._cluster_header if address in self._member_addresses else b""
@@ -99,12 +99,16 @@ class Nodes:
         wanted = set(self.addresses)
         self._member_addresses = self._member_addresses.union(members) & wanted
         self._cluster_header = encode_headers([(CLUSTER_HEADER, quote(cluster_id))])
-        self._penalized_until = {a: until for a, until in self._penalized_until.items() if a in wanted}
-        for gone in [address for address in self._stubs if address not in wanted]:
-            # Calls in flight get the time to finish: they all end within the timeout.
-            closing = asyncio.create_task(self._stubs.pop(gone).close(self._timeout))
-            self._closing.add(closing)
-            closing.add_done_callback(self._closing.discard)
+        self._penalized_until = {a: end for a, end in self._penalized_until.copy().items() if a in wanted}
+        for gone in set(self._stubs) - wanted:
+            if node := self._stubs.pop(gone, None):
+                self._discard(node)
+
+    def _discard(self, node: NodeStubs) -> None:
+        # Calls in flight get the time to finish: they all end within the timeout.
+        closing = asyncio.create_task(node.close(self._timeout))
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
 
     async def call(
         self,
@@ -125,19 +129,18 @@ class Nodes:
         balancer, which then leads to another node. `_max_rounds` says how often. Attempts expire after
         `max_attempt` seconds, and are then repeated as often as fits into the timeout.
         """
-        loop = asyncio.get_running_loop()
         timeout = self._timeout if timeout is None else timeout
-        deadline = loop.time() + timeout
-        untried = self._attempt_order(loop.time(), first)
+        deadline = self.time() + timeout
+        untried = self._attempt_order(self.time(), first)
         rounds = 0
         while True:
             address = untried.pop(0)
-            left = deadline - loop.time()
+            left = deadline - self.time()
             attempt = min(max_attempt, left / 2 if untried and idempotent else left)
             try:
                 node = self.at(address)
                 await node.connect(left / 2 if untried else left)
-                return await rpc(node, min(attempt, deadline - loop.time()))
+                return await rpc(node, min(attempt, deadline - self.time()))
             except CallFailed as failure:
                 error, maybe_executed = error_of(failure)
                 max_rounds: float = _max_rounds(failure, error, maybe_executed=maybe_executed)
@@ -147,10 +150,10 @@ class Nodes:
                     self.probe()
                 if not untried and rounds < max_rounds:
                     rounds += 1
-                    untried = self._attempt_order(loop.time(), first)
+                    untried = self._attempt_order(self.time(), first)
             no_response = type(error) in NO_RESPONSE
             if no_response or isinstance(error, CUT_OFF):
-                self._penalized_until[address] = loop.time() + PENALTY_SECONDS
+                self._penalized_until[address] = self.time() + PENALTY_SECONDS
             if no_response:
                 sdk.count_unanswered(address, 1, error)
                 # A load balancer's address leads to the nodes even if all of them have moved.
@@ -158,7 +161,7 @@ class Nodes:
             if no_response and maybe_executed and not idempotent:
                 raise outcome_unknown(address, error)
             is_final = not isinstance(error, Unavailable | DeadlineExceeded) or isinstance(error, _FINAL)
-            if is_final or not untried or loop.time() >= deadline:
+            if is_final or not untried or self.time() >= deadline:
                 raise error
 
     async def write(
@@ -176,24 +179,23 @@ class Nodes:
         call = partial(self.call, rpc, idempotent=idempotent, first=first, max_attempt=MAX_ATTEMPT_SECONDS)
         if idempotent:
             return await call(timeout=timeout)
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        deadline = self.time() + timeout
         unknown: OutcomeUnknown | None = None
         while True:
             try:
-                return await call(timeout=deadline - loop.time())
+                return await call(timeout=deadline - self.time())
             except OutcomeUnknown as error:
                 unknown = error
             except CacheServiceError as error:
                 if unknown is None or not is_inconclusive(error):
                     raise
-            await asyncio.sleep(min(_RETRY_PAUSE_SECONDS, deadline - loop.time()))
-            if loop.time() >= deadline or not any(node.deduplicates for node in self._stubs.values()):
+            await self.channel_type.sleep(min(_RETRY_PAUSE_SECONDS, deadline - self.time()))
+            if self.time() >= deadline or not any(node.deduplicates for node in [*self._stubs.values()]):
                 raise unknown
 
     def probe(self) -> None:
         """Pings all connections after a timeout, since each dead one would cost another timeout."""
-        for node in self._stubs.values():
+        for node in list(self._stubs.values()):
             node.probe()
 
     async def topology(self) -> Topology:
@@ -209,13 +211,15 @@ class Nodes:
         if node is None:
             if self._is_closed:
                 raise Unavailable("the client is closed")
-            node = self._stubs[address] = NodeStubs(
+            node = NodeStubs(
                 address,
                 self.certificates,
                 self._traceparent,
                 partial(self._headers_for, address),
-                self.exchange_header,
+                self._exchange_header,
+                self.channel_type,
             )
+            node = self._stubs.setdefault(address, node)
         return node
 
     def with_connect_error(self, address: str, error: CacheServiceError) -> CacheServiceError:
@@ -243,6 +247,16 @@ def error_of(failure: CallFailed) -> tuple[CacheServiceError, bool]:
     """Returns the error of a call, and whether the node may have executed it: never if it says NotReady."""
     error = from_call(*failure.status)
     return error, failure.maybe_executed and type(error) is not NotReady
+
+
+def stream_error(address: str, failure: CallFailed | None) -> tuple[CacheServiceError, bool]:
+    """Like `error_of`, for the end of an Exchange stream and its batches in flight."""
+    if failure is None:
+        return NotReady(f"{address} is about to stop"), False
+    error, maybe_executed = error_of(failure)
+    if type(error) is Unavailable and not (maybe_executed or isinstance(failure, ConnectFailed)):
+        error = NotReady(error.message)
+    return error, maybe_executed
 
 
 def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed: bool) -> int:

@@ -9,6 +9,7 @@ from typing import Any
 
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.placement import Placement
+from cacheservice.futures import UPKEEP
 from cacheservice.otel import untraced_context
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1.cluster_pb2 import (
@@ -54,7 +55,7 @@ class TopologyWatch:
 
     def start(self) -> None:
         if self._watching is None and not self._is_closed:
-            self._watching = asyncio.create_task(self._watch())
+            self._watching = asyncio.create_task(self._watch(), name=UPKEEP)
 
     def on_ring_mismatch(self, address: str, epoch: int) -> None:
         """Fetches the topology from a node that has responded with a different ring epoch. Rate-limited."""
@@ -63,7 +64,9 @@ class TopologyWatch:
             return
         if now >= self._next_refresh_at and (self._refreshing is None or self._refreshing.done()):
             self._next_refresh_at = now + random.uniform(0.5, 1.5) * _REFRESH_SECONDS
-            self._refreshing = asyncio.create_task(self._refresh(address, epoch), context=untraced_context())
+            self._refreshing = asyncio.create_task(
+                self._refresh(address, epoch), name=UPKEEP, context=untraced_context()
+            )
 
     async def close(self) -> None:
         self._is_closed = True

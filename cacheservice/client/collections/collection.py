@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypedDict, cast
@@ -44,8 +43,8 @@ class Pop:
     """A pop of a list, which can be undone until its elements have reached the caller."""
 
     request: pb.ListPopRequest
-    response: asyncio.Future[Any] | None = None
-    """The pending response to the pop; None until the request is sent."""
+    response: Any = None
+    """The future of the response, or the Call of a blocking client; None until the request is sent."""
     sequence: int = 0
     """Position among the pops that the client has sent."""
     is_undone: bool = False

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Unpack
 
+from cacheservice.client.batching.callers import Future
 from cacheservice.client.cluster.channel import MAX_MESSAGE_BYTES
 from cacheservice.client.collections.collection import (
     Collection,
@@ -209,9 +210,11 @@ class Pops:
         while pending := [popping for _, popping in self._undone.get(key, ()) if not popping.done()]:
             await asyncio.wait(pending)
         for pop, popping in sorted(self._undone.pop(key, ()), key=lambda each: -each[0].sequence):
-            await self._push_back(key, pop, popping)
+            await self.push_back(pop, popping)
 
-    async def _push_back(self, key: str, pop: Pop, popping: asyncio.Future[Any]) -> None:
+    async def push_back(self, pop: Pop, popping: Future[Any]) -> None:
+        """Reverses a pop whose response has arrived."""
+        key = pop.request.key
         try:
             if not popping.cancelled() and (push := _reversal(pop, popping.result())).elements:
                 await self._write(push)

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, ResourceExhausted, Unavailable
 
 _log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
+NO_CACHE = (Unavailable, DeadlineExceeded, ResourceExhausted)
+"""The errors after which values are loaded without the cache."""
 FAILURES = 3
 """Number of consecutive calls without a response that open the circuit."""
 OPEN_SECONDS = 1.0
@@ -26,6 +32,20 @@ class CacheBreaker:
         self._failures = 0
         self._succeeded_at = 0.0
         self._next_probe_at = 0.0
+
+    async def read(self, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
+        """Returns the result of `read(argument)`, which may be partial; None if the cache is unreachable."""
+        if not self.may_call():
+            return None
+        began = time.monotonic()
+        try:
+            found = await read(argument)
+        except NO_CACHE as error:
+            self.failed(began, error)
+            _log.debug("loading without the cache: %s", error)
+            return error.found or None
+        self.succeeded()
+        return found
 
     def may_call(self) -> bool:
         """Whether the caller may ask the nodes. While the circuit is open, only one per OPEN_SECONDS may."""

@@ -31,7 +31,14 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.values import Values
 from cacheservice.error_copies import copy_error
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable, format_key
+from cacheservice.errors import (
+    CacheServiceError,
+    DeadlineExceeded,
+    InvalidArgument,
+    Unavailable,
+    UndecodableValue,
+    format_key,
+)
 from cacheservice.futures import shield_quietly
 
 _log = logging.getLogger(__name__)
@@ -165,7 +172,7 @@ class ReadThrough:
         with self._telemetry.load_span("get_or_load"):
             acquired = await self._loads.acquire_one(key)
             if isinstance(acquired, LeasedRead):
-                value = self._decode(key, acquired.value)
+                value = _decode(self._values, key, acquired.value)
                 if value is not _UNDECODABLE:
                     return value
                 plan = await self._replace_undecodable(LoadPlan({}, [], [], [], [], [key]))
@@ -226,8 +233,8 @@ class ReadThrough:
             self._spawn(self._tasks.ending_writes, self.end_write(load, key, value, options, remove))
         )
 
-    async def begin(self, keys: list[str]) -> LoadPlan:
-        return await self._plan(await self._loads.acquire(keys))
+    async def begin(self, keys: list[str], reads: dict[str, LeasedRead] | None = None) -> LoadPlan:
+        return await self._plan(await self._loads.acquire(keys, reads))
 
     async def _plan(self, acquired: Acquired) -> LoadPlan:
         plan = LoadPlan({}, [], [], [], [])
@@ -304,7 +311,7 @@ class ReadThrough:
         now = asyncio.get_running_loop().time
         deadline = None if seconds is None else now() + seconds
         while not isinstance(result := await self._loads.wait(key, seconds), Load):
-            if (value := self._decode(key, result)) is not _UNDECODABLE:
+            if (value := _decode(self._values, key, result)) is not _UNDECODABLE:
                 return value
             if loads := self._loads.unleased((key,)).loads:
                 return loads[0]
@@ -353,16 +360,10 @@ class ReadThrough:
         await self._loads.finish(loads, encoded, options, cached)
         return read
 
-    def _decode(self, key: str, data: bytes | None) -> Any:
-        """Returns the value, None for an absence, or _UNDECODABLE."""
-        if data is None:
-            return None if self._values.allows_absence else _UNDECODABLE
-        return self._values.read(key, data, _UNDECODABLE)
-
     def _decode_loaded(self, key: str, data: bytes | None) -> Any:
         if data is None and not self._values.allows_absence:
             raise InvalidArgument.of("value", "of the function's return type", f"None for {format_key(key)}")
-        value = self._decode(key, data)
+        value = _decode(self._values, key, data)
         if value is _UNDECODABLE:
             bound = "a value that the codec can decode again"
             raise InvalidArgument.of("value", bound, f"an undecodable one for {format_key(key)}")
@@ -440,7 +441,7 @@ class ReadThrough:
 
     def _put(self, plan: LoadPlan, key: str, data: bytes | None) -> bool:
         """Decodes the value and adds it to `plan.found`. Returns False if it cannot be decoded."""
-        value = self._decode(key, data)
+        value = _decode(self._values, key, data)
         if value is _UNDECODABLE:
             return False
         plan.found[key] = value
@@ -498,6 +499,25 @@ class ReadThrough:
         task.add_done_callback(tasks.discard)
         task.add_done_callback(consume_exception)
         return task
+
+
+def _decode(values: Values[Any], key: str, data: bytes | None) -> Any:
+    """Returns the value, None for an absence, or _UNDECODABLE."""
+    if data is None:
+        return None if values.allows_absence else _UNDECODABLE
+    return values.read(key, data, _UNDECODABLE)
+
+
+def decode_hits(reads: Mapping[str, LeasedRead], values: Values[Any]) -> dict[str, Any]:
+    """Returns the values of the keys for which nothing has to be loaded or awaited; None for an absence."""
+    hits: dict[str, Any] = {}
+    for key, found in reads.items():
+        if found.is_servable and not found.token and (found.value is not None or values.allows_absence):
+            try:  # noqa: SIM105
+                hits[key] = None if found.value is None else values.decode(key, found.value)
+            except UndecodableValue:
+                pass  # ReadThrough counts it, and replaces it.
+    return hits
 
 
 def _format_keys(loads: Sequence[Load]) -> str:

@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.loading.backend import ValueBackend
-from cacheservice.client.loading.circuit_breaker import CacheBreaker
+from cacheservice.client.loading.circuit_breaker import NO_CACHE, CacheBreaker
 from cacheservice.client.loading.leases import LeaseKeeper, describe_error
 from cacheservice.client.loading.load import (
     ENCLOSING,
@@ -41,10 +41,10 @@ from cacheservice.errors import (
     LoadFailed,
     Overloaded,
     RecursiveLoad,
-    ResourceExhausted,
     Unavailable,
     format_key,
 )
+from cacheservice.futures import UPKEEP
 from cacheservice.otel import untraced_context
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -69,7 +69,6 @@ NESTED_WAIT_SECONDS = 10.0
 """Maximum time for which a loader waits for another process's load, before it loads the value itself. The
 other process may be waiting for this one, which would be a deadlock."""
 
-_NO_CACHE = (Unavailable, DeadlineExceeded, ResourceExhausted)
 
 T = TypeVar("T")
 
@@ -85,6 +84,8 @@ class _Wait:
     """Whether one of the callers has taken the lease that the task received."""
     latest: LeasedRead | None = None
     """The result of the most recent poll."""
+    began_here: asyncio.Future[None] = field(default_factory=asyncio.Future)
+    """Done when a load begins in this process: the lease's holder may be a thread that reports it late."""
 
 
 class SingleFlight:
@@ -103,14 +104,16 @@ class SingleFlight:
         self._renewing: asyncio.Task[None] | None = None
         self._errors = LastErrors()
 
-    async def acquire(self, keys: list[str]) -> Acquired:
+    async def acquire(self, keys: list[str], reads: dict[str, LeasedRead] | None = None) -> Acquired:
         """Reads the distinct keys, and takes the leases of the values that have to be loaded.
 
         While no node responds, values are loaded without leases, once in this process. Raises RecursiveLoad
-        if this is called from the loader of one of the keys.
+        if this is called from the loader of one of the keys. `reads` are the results, if the caller has
+        already read the keys.
         """
-        reads = await self.try_read(self._backend.read_many, keys, keys)
         if reads is None:
+            reads = await self.try_read(self._backend.read_many, keys, keys)
+        if not reads:
             return self._count(self._without_cache(keys))
         pauses = {
             key: pause for key, found in reads.items() if found.failure and (pause := retry_delay(found))
@@ -165,21 +168,12 @@ class SingleFlight:
         """
         if ENCLOSING.get() and (enclosing := self._enclosing()):
             _raise_recursive({load.key for load in enclosing}.intersection(keys))
-        if not self._circuit.may_call():
-            return None
-        began = time.monotonic()
         try:
-            found = await read(argument)
-        except _NO_CACHE as error:
-            self._circuit.failed(began, error)
-            _log.debug("loading without the cache: %s", error)
-            return error.found or None
+            return await self._circuit.read(read, argument)
         except CacheServiceError as error:
             for key, found in error.found.items():
                 self.release_lease(key, found.token)
             raise
-        self._circuit.succeeded()
-        return found
 
     def _without_cache(self, keys: list[str]) -> Acquired:
         """Plans loads for keys whose read has failed.
@@ -276,7 +270,8 @@ class SingleFlight:
         wait.callers += 1
         wait.is_wanted.set()
         try:
-            done, _ = await asyncio.wait((wait.task,), timeout=timeout_or_none(left))
+            ends: tuple[asyncio.Future[Any], ...] = wait.task, wait.began_here
+            await asyncio.wait(ends, timeout=timeout_or_none(left), return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             if wait.callers == 1 and not wait.is_claimed and wait.latest is not None and wait.task.done():
                 self.release_lease(key, wait.latest.token)
@@ -285,14 +280,14 @@ class SingleFlight:
             wait.callers -= 1
             if not wait.callers:
                 wait.is_wanted.clear()
-        if not done:
+        if not wait.task.done():
             # A nested loader must not mistake throttling for a deadlock.
             return wait.latest if wait.latest is not None and wait.latest.failure is not None else None
         if wait.task.cancelled():
             raise Unavailable("the client was closed")
         try:
             found = _result(wait.task)
-        except _NO_CACHE as error:
+        except NO_CACHE as error:
             _log.debug("loading without the cache: %s", error)
             return None if key in self.in_flight else self._begin(key)
         if found.token and not wait.is_claimed:
@@ -379,6 +374,9 @@ class SingleFlight:
             load = Load(key, found.token, current, done, self._lost, found.lease_ms / 1_000)
             self._start_renewing()
         self.in_flight[key] = load
+        if wait := self._waits.get(key):
+            wait.began_here.set_result(None)
+            wait.began_here = asyncio.Future()
         return load
 
     def _end(self, load: Load) -> None:
@@ -411,7 +409,7 @@ class SingleFlight:
 
     def _start_renewing(self) -> None:
         if self._renewing is None or self._renewing.done():
-            self._renewing = asyncio.create_task(self._renew(), context=untraced_context())
+            self._renewing = asyncio.create_task(self._renew(), name=UPKEEP, context=untraced_context())
 
     async def _renew(self) -> None:
         """Renews the leases of all loads until there are none."""

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from cacheservice.client.batching.batch import Deadlines, LeasedRead, Versioned, VersionedReadBatch
-from cacheservice.client.batching.router import Router
+from cacheservice.client.batching.router import Operations, Router
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.near_cache.store import NearCache, NearCacheStore, Ticket, cached_prefixes
 from cacheservice.client.near_cache.watch import NearWatch
@@ -29,12 +29,12 @@ class NearReads:
     def covers(self, key: str) -> bool:
         return key.startswith(self._prefixes)
 
-    async def read(self, router: Router, key: str) -> bytes | None:
+    async def read(self, router: Operations, key: str) -> bytes | None:
         """Reads one key from its primary, and offers the result to the near cache."""
         return (await self._read_all(router, [key], router.deadlines())).get(key)
 
     async def read_many(
-        self, router: Router, keys: list[str], deadlines: Deadlines, *, nearest: bool
+        self, router: Operations, keys: list[str], deadlines: Deadlines, *, nearest: bool
     ) -> dict[str, bytes]:
         """Reads distinct keys, from the near cache where possible. Returns the values of the hits."""
         found: dict[str, bytes] = {}
@@ -92,7 +92,7 @@ class NearReads:
         if found.copy is not None and self.covers(key):
             self.copies.offer(key, found.copy, ticket)
 
-    async def _read_all(self, router: Router, keys: list[str], deadlines: Deadlines) -> dict[str, bytes]:
+    async def _read_all(self, router: Operations, keys: list[str], deadlines: Deadlines) -> dict[str, bytes]:
         ticket = self.copies.begin()
         reads: dict[str, Versioned]
         try:

@@ -1,4 +1,7 @@
-"""Background thread with an event loop and a client, shared by all threads of a process."""
+"""An event loop with an asyncio client, for loads, subscriptions and the near cache of a SyncClient.
+
+It has a thread only while it has work. In between it is paused, and keeps its connections.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ import asyncio
 import os
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -14,10 +18,12 @@ from contextvars import copy_context
 from typing import Any, Generic, TypeVar
 from weakref import WeakMethod
 
+from cacheservice.client.batching.abandoned import AbandonedWrites
 from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
-from cacheservice.client.sync.direct_reads import DirectReader
-from cacheservice.greenlets import Gate, GreenletGate, RealThread, is_patched, refuse_eventlet
+from cacheservice.futures import UPKEEP
+from cacheservice.greenlets import Gate, GreenletGate, is_patched, refuse_eventlet, unpatched
+from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
 
 try:
     from uvloop import new_event_loop
@@ -26,7 +32,11 @@ except ModuleNotFoundError:
 
 T = TypeVar("T")
 
-_LAST_EVENTS_SECONDS = 0.05
+_IDLE_CHECK_SECONDS = 0.25
+"""Interval at which the thread looks whether it is still needed. It also looks after each blocking call."""
+
+_inherited: list[Background] = []
+"""The instances of a parent process. Collecting one would remove its sockets from the parent's epoll set."""
 
 
 class Interrupted(Exception):
@@ -40,7 +50,17 @@ class ThreadCall(Generic[T]):
     ends with Interrupted if the connections are closed.
     """
 
-    __slots__ = ("_error", "_finished", "_result", "context", "is_wait", "start")
+    __slots__ = (
+        "_error",
+        "_finished",
+        "_result",
+        "abandoned",
+        "context",
+        "ending",
+        "is_given_up",
+        "is_wait",
+        "start",
+    )
 
     def __init__(
         self, start: Callable[[Client[Any]], Coroutine[Any, Any, T]], *, is_wait: bool = False
@@ -48,6 +68,11 @@ class ThreadCall(Generic[T]):
         self.start = start
         self.is_wait = is_wait
         self.context = copy_context()
+        self.abandoned: AbandonedWrites | None = None
+        """Writes of the calling threads that this call must not overtake."""
+        self.is_given_up = False
+        self.ending: threading.Thread | None = None
+        """The background thread, if it ends with this call."""
         self._finished: Gate
         if is_patched():
             self._finished = GreenletGate()
@@ -59,7 +84,13 @@ class ThreadCall(Generic[T]):
 
     def result(self) -> T:
         """Waits for the result. Raises the call's exception."""
-        self._finished.acquire()
+        try:
+            self._finished.acquire()
+        except BaseException:
+            self.is_given_up = True
+            raise
+        if self.ending is not None:
+            self.ending.join()
         if self._error is not None:
             raise self._error
         return self._result  # type: ignore[return-value]
@@ -87,7 +118,11 @@ class AwaitedCall(ThreadCall[T]):
         self._ended = self._loop.create_future()
 
     async def wait(self) -> T:
-        await self._ended
+        try:
+            await self._ended
+        except BaseException:
+            self.is_given_up = True
+            raise
         return self.result()
 
     def finish(self, task: asyncio.Task[T]) -> None:
@@ -108,9 +143,8 @@ class Background:
     """Runs calls of many threads on one event loop. Calls that arrive while it is busy start together."""
 
     def __init__(self, client: Client[Any], previous: Background | None = None) -> None:
-        """Starts the thread. It takes over the loads that this process's threads began with `previous`."""
+        """Takes over the loads that this process's threads began with `previous`."""
         refuse_eventlet()
-        forking.warn_if_uwsgi_will_fork()
         self._client = client
         self._process = os.getpid()
         flights = client.loads, client.collection_loads
@@ -121,38 +155,49 @@ class Background:
         """Reentrant, because a signal handler may fork the process while its thread begins a call."""
         self._waiting: deque[ThreadCall[Any]] = deque()
         self._is_woken = False
-        self._is_beginning = False
-        """Whether a call is between the lines of `begin` that wake the event loop."""
         self._is_stopped = False
-        self._in_flight: set[asyncio.Task[Any]] = set()
+        self._in_flight: dict[asyncio.Task[Any], ThreadCall[Any]] = {}
         self._waits: set[asyncio.Task[Any]] = set()
         """Calls in flight that may wait for any length of time."""
         self._loop = new_event_loop()
-        self._stopping = asyncio.Event()
-        self._direct = (
-            DirectReader(client, self._loop) if client.allows_direct_reads and not is_patched() else None
-        )
+        self._running = unpatched("allocate_lock")()
+        """Held by the thread that runs the event loop."""
+        self._threads: list[threading.Thread] = []
+        self._thread_id = 0
+        self._paused_at = real_time()
+        self._last: tuple[ThreadCall[Any], asyncio.Task[Any]] | None = None
+        """A call that gets its result once the event loop has paused, so that it can join the thread."""
+        self._closing: asyncio.Task[None] | None = None
         if previous is not None and previous._process == self._process:
             for flight, loads in zip(flights, previous._loads, strict=True):
                 flight.take_over(list(loads.values()), self._loop)
-        self._thread_id = 0
-        new_thread = RealThread if is_patched() else threading.Thread
-        self._thread = new_thread(target=self._work, name="cacheservice", daemon=True)
-        self._thread.start()
+        if any(self._loads):
+            self._wake()
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the background thread is gone or stopping, so that calls need a new instance.
+        """Whether the event loop is closed or closing, so that calls need a new instance.
 
         This includes a fork that bypassed Python's hooks, as in uWSGI, and interpreter shutdown.
         """
         return self._is_stopped or self._process != os.getpid() or sys.is_finalizing()
 
-    def read(self, keys: list[str]) -> list[bytes | None] | None:
-        """Reads the keys in the calling thread if no other call is in flight. Returns None if it cannot."""
-        if self._direct is None or self._in_flight or self._waiting or self.is_stopped:
-            return None
-        return self._direct.read(keys)
+    @property
+    def has_abandoned(self) -> bool:
+        """Whether a write may still be executed although its caller has given up. Thread-safe."""
+        if not (self._waiting or self._running.locked()) or self._process != os.getpid():
+            return False
+        calls = [*self._waiting, *self._in_flight.values()]
+        return any(call.is_given_up and not call.is_wait for call in calls) or self._has_abandoned_writes()
+
+    @property
+    def outlives_callers(self) -> bool:
+        """Whether the thread is running for anything but a load, which ends before its caller returns."""
+        return self._running.locked() and not any(self._loads)
+
+    def _has_abandoned_writes(self) -> bool:
+        router = self._client._opened
+        return bool(self._client._pops.undoing or (router is not None and router.abandoned))
 
     def begin(self, call: ThreadCall[Any]) -> bool:
         """Starts the call. Returns False if this instance has been stopped.
@@ -161,18 +206,16 @@ class Background:
         """
         if _thread.get_ident() == self._thread_id:
             raise RuntimeError("a SyncClient must not be used within one of its own calls")
+        if not self._running.locked() and real_time() - self._paused_at > KEEPALIVE_SECONDS:
+            self.stop_soon()  # The nodes close connections that leave their PINGs unanswered.
         with self._lock:
             if self.is_stopped:
                 return False
             self._waiting.append(call)
-            # A signal handler or finalizer may interrupt the next lines with a nested call, or abort them
-            # with an exception. So a later call does not rely on them to wake the loop.
-            is_inside, self._is_beginning = self._is_beginning, True
-            if is_inside or not self._is_woken:
+            # If an exception skips the wakeup, a running thread finds later calls at its next idle check.
+            if not (self._is_woken and self._running.locked()):
                 self._is_woken = True
-                with suppress(RuntimeError):  # A fork has closed the loop.
-                    self._loop.call_soon_threadsafe(self._begin_waiting)
-            self._is_beginning = is_inside
+                self._wake()
             if self.is_stopped and call in self._waiting:
                 # A signal handler has forked the process since the first line, too late for this call.
                 self._waiting.remove(call)
@@ -182,8 +225,14 @@ class Background:
     def stop(self) -> None:
         """Waits for the calls in flight, closes the client, and ends the thread."""
         self.stop_soon()
-        if self._process == os.getpid() and not sys.is_finalizing():
-            self._thread.join()
+        if self._process != os.getpid():
+            _inherited.append(self)
+        elif not sys.is_finalizing():
+            self._wake()  # An earlier `stop_soon` may have been interrupted.
+            while not self._loop.is_closed():
+                time.sleep(0.001)
+            for thread in self._threads:
+                thread.join()
 
     def resume(self) -> None:
         """Starts a successor if threads are running loaders, whose leases have to be renewed."""
@@ -198,50 +247,98 @@ class Background:
         with self._lock:
             if not self.is_stopped:
                 self._is_stopped = True
-                self._loop.call_soon_threadsafe(self._stopping.set)
+                self._wake()
+
+    def _wake(self) -> None:
+        """Makes a thread call `_begin_waiting`. One that is about to end looks for work once more."""
+        if self._running.locked():
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._begin_waiting)
+        elif is_patched():
+            unpatched("start_new_thread")(self._work, ())
+        else:
+            thread = threading.Thread(target=self._work, name="cacheservice", daemon=True)
+            thread.start()
+            self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
 
     def _begin_waiting(self) -> None:
         self._is_woken = False
+        is_stopped = self._is_stopped
         while self._waiting:
-            call = self._waiting.popleft()
+            call = self._waiting[0]
             task = self._start(call)
-            self._in_flight.add(task)
-            task.add_done_callback(self._in_flight.discard)
+            self._in_flight[task] = call
+            self._waiting.popleft()
             if call.is_wait:
                 self._waits.add(task)
-                task.add_done_callback(self._waits.discard)
-            task.add_done_callback(call.finish)
+            task.add_done_callback(self._finish)
+        if is_stopped and self._closing is None:
+            self._closing = self._loop.create_task(self._close())
+            self._closing.add_done_callback(lambda _: self._loop.stop())
+
+    def _finish(self, task: asyncio.Task[Any]) -> None:
+        call = self._in_flight.pop(task)
+        self._waits.discard(task)
+        # Coroutines cannot join a thread, and their next call tends to follow soon.
+        if isinstance(call, AwaitedCall) or self._last is not None or self._has_work():
+            call.finish(task)
+        else:
+            self._last = call, task
+            self._loop.stop()
+
+    def _has_work(self) -> bool:
+        if self._is_stopped:
+            return not self._loop.is_closed()
+        if self._waiting or self._in_flight or any(self._loads) or self._client._near is not None:
+            return True
+        return self._has_abandoned_writes() or any(
+            task.get_name() != UPKEEP for task in asyncio.all_tasks(self._loop)
+        )
 
     def _start(self, call: ThreadCall[Any]) -> asyncio.Task[Any]:
         try:
+            if call.abandoned:
+                self._client._router().take_over(call.abandoned)
             return self._loop.create_task(call.start(self._client), context=call.context)
         except BaseException as error:
             # The caller has passed wrong arguments, or a function that is not async.
             return self._loop.create_task(_raise(error), context=call.context)
 
     def _work(self) -> None:
+        last = None
+        while self._has_work() and self._running.acquire(False):
+            try:
+                if last is not None:
+                    last[0].finish(last[1])
+                if not self._loop.is_closed():
+                    self._run_loop()
+                last, self._last = self._last, None
+            finally:
+                self._thread_id, self._paused_at = 0, real_time()
+                self._running.release()
+        if last is not None:
+            last[0].ending = None if is_patched() else threading.current_thread()
+            last[0].finish(last[1])
+
+    def _run_loop(self) -> None:
         self._thread_id = _thread.get_ident()
-        running = self._loop.create_task(self._run())
-        try:
-            while not running.done():
-                # SystemExit in a call stops the event loop. It is meant for the caller, who gets it, too.
-                with suppress(SystemExit, KeyboardInterrupt):
-                    self._loop.run_until_complete(running)
-        finally:
+        self._loop.call_soon(self._begin_waiting)
+        timer = self._loop.call_later(_IDLE_CHECK_SECONDS, self._loop.stop)
+        # SystemExit in a call stops the event loop. It is meant for the caller, who gets it, too.
+        with suppress(SystemExit, KeyboardInterrupt):
+            self._loop.run_forever()
+        timer.cancel()
+        if self._closing is not None and self._closing.done():
             self._loop.close()
             forking.forget(self)
-            # gRPC's threads live as long as anything refers to a channel.
-            del self._client
 
-    async def _run(self) -> None:
-        async with self._client:
-            await self._stopping.wait()
-            self._begin_waiting()
-            for wait in self._waits:
-                wait.cancel()
-            if self._in_flight:
-                await asyncio.wait(self._in_flight)
-            if self._direct is not None:
-                self._direct.close()
-        # gRPC still uses the loop for a moment, to report the end of all calls.
-        await asyncio.sleep(_LAST_EVENTS_SECONDS)
+    async def _close(self) -> None:
+        for wait in self._waits:
+            wait.cancel()
+        if self._in_flight:
+            await asyncio.wait(self._in_flight)
+        await self._client.close()
+        if others := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in others:
+                task.cancel()
+            await asyncio.wait(others, timeout=self._client.timeout)

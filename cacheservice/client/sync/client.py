@@ -13,15 +13,16 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 from weakref import WeakMethod, finalize
 
 from cacheservice.certificates import Tls
-from cacheservice.client.client import MAX_KEYS_IN_FLIGHT, Client, ReadPreference, Routing, parts
+from cacheservice.client.client import Client, Routing
 from cacheservice.client.collections.collection import Member
 from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import ValueList
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
+from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, ReadPreference, parts
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
-from cacheservice.client.loading.load import CachingOptions
-from cacheservice.client.loading.read_through import ReadThrough, load_options
+from cacheservice.client.loading.load import ENCLOSING, CachingOptions, enclosing_loads
+from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, load_options
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
 from cacheservice.client.locks import DEFAULT_TTL_SECONDS
@@ -37,10 +38,11 @@ from cacheservice.client.sync.collections import (
     SyncUnsortedSet,
     SyncValueList,
 )
+from cacheservice.client.sync.commands import BlockingCommands
 from cacheservice.client.sync.locks import SyncLock
+from cacheservice.client.sync.nodes import run_to_completion
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
-from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,
     WrongFunction,
@@ -54,7 +56,6 @@ from cacheservice.client.values.results import Invalidated, Lookup, RateLimitRes
 from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded
-from cacheservice.otel import sdk
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -72,14 +73,14 @@ class SyncClient(Generic[Value]):
             cache.set("user:1", b"Ada", ttl=60)
 
     Create one instance per process and share it among all threads: their operations are sent in common
-    batches. It connects at the first call, and runs its connections in a background thread.
+    batches. It connects at the first call, and works in the calling threads. A background thread runs only
+    during loads, subscriptions and `call`, and for a near cache.
 
-    Parent and child may both go on using it after os.fork. Before the fork it waits for calls in flight and
-    closes its connections; each process then opens its own.
+    Parent and child may both go on using it after a fork; the child opens connections of its own.
     """
 
     # A view has the same __dict__ as its client, and so the same connections. Only the slots are its own.
-    __slots__ = ("__dict__", "__weakref__", "_parent", "_values")
+    __slots__ = ("__dict__", "__weakref__", "_commands", "_parent", "_values")
 
     def __init__(
         self,
@@ -112,19 +113,19 @@ class SyncClient(Generic[Value]):
             telemetry=telemetry,
             tls=tls,
         )
-        self._values = Values(codec, compress_above)
+        self._commands: BlockingCommands[Value] = BlockingCommands(self._new_client())
+        self._values = self._commands._values
+        finalize(self, self._commands.close)
         self._parent: SyncClient[Any] | None = None
         """The client of which this is a view. The reference keeps its background thread alive."""
-        self.target = self._new_client().nodes.targets[0]
+        self.target = self._commands.nodes.targets[0]
         self._cached_prefixes = cached_prefixes(near_cache)
         self._unsaved: UnsavedValues[SyncWriteBehind] = UnsavedValues()
         self._background: Background | None = None
         self._finalizer: finalize[..., SyncClient[Value]] | None = None
         """Ends the background thread if no caller refers to this client any more."""
-        self._telemetry = ClientTelemetry(self.target)
-        """Records calls that run a loader or writer in their own thread. The Client records the rest."""
-        if telemetry:
-            sdk.observe(self, lambda client, instruments: client._telemetry.enable(instruments))
+        self._telemetry = self._commands._telemetry
+        self._has_near_cache = near_cache is not None
 
     def __reduce__(self) -> tuple[Callable[[], SyncClient[Value]], tuple[()]]:
         """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
@@ -154,6 +155,7 @@ class SyncClient(Generic[Value]):
             background, self._background = self._background, None
             if background is not None:
                 forking.close(background)
+        self._commands.close()
 
     def typed(self, type: TypeForm[T]) -> SyncClient[T]:  # noqa: A002
         """Returns a view of this client whose values have the given type; see `Client.typed`."""
@@ -168,6 +170,7 @@ class SyncClient(Generic[Value]):
             return self
         view = object.__new__(type(self))
         view.__dict__, view._values, view._parent = self.__dict__, values, self._parent or self
+        view._commands = self._commands._view(values)
         return view
 
     def _in_view(self, work: Callable[[Client[Value]], T]) -> Callable[[Client[Any]], T]:
@@ -185,17 +188,11 @@ class SyncClient(Generic[Value]):
         self, key: str, default: Default | None = None, *, read_preference: ReadPreference | None = None
     ) -> Value | Default | None:
         """Returns the value, fresh or stale, or `default` if there is none."""
-        background = self._background
-        if background is not None and read_preference is None:
-            found = background.read([checked_key(key)])
-            if found is not None:
-                value: Any = found[0]
-                return default if value is None else self._values.read(key, value, default)
-        return self._run(lambda cache: cache.get(key, default, read_preference=read_preference))
+        return self._command(lambda cache: cache.get(key, default, read_preference=read_preference))
 
     def lookup(self, key: str, *, read_preference: ReadPreference | None = None) -> Lookup[Value]:
         """Returns the value with its metadata, such as its version and its remaining time to live."""
-        return self._run(lambda cache: cache.lookup(key, read_preference=read_preference))
+        return self._command(lambda cache: cache.lookup(key, read_preference=read_preference))
 
     @overload
     def get_many(
@@ -216,13 +213,7 @@ class SyncClient(Generic[Value]):
     def get_many(self, keys: Iterable[str], **options: Any) -> Any:
         """Returns the values of the keys that have one. `Client.get_many` explains what happens on errors."""
         wanted = distinct(keys)
-        background = self._background
-        if background is not None and wanted and not options:
-            found = background.read(list(map(checked_key, wanted)))
-            if found is not None:
-                pairs = zip(wanted, found, strict=True)
-                return self._values.read_many({key: value for key, value in pairs if value is not None})
-        return self._run(lambda cache: cache.get_many(wanted, **options))
+        return self._command(lambda cache: cache.get_many(wanted, **options))
 
     def set(
         self,
@@ -238,7 +229,7 @@ class SyncClient(Generic[Value]):
         min_replicas: int = 0,
     ) -> SetResult:
         """Writes the value. It expires after `ttl` seconds. See `Client.set` for the other options."""
-        return self._run(
+        return self._command(
             lambda cache: cache.set(
                 key,
                 value,
@@ -263,11 +254,11 @@ class SyncClient(Generic[Value]):
     def set_many(self, values: Mapping[str, Value], ttl: Duration = 0, **options: Any) -> Any:
         """Writes the values. Tries all of them, while there is time, before it raises the first error."""
         contents = dict(values)
-        return self._run(lambda cache: cache.set_many(contents, ttl, **options))
+        return self._command(lambda cache: cache.set_many(contents, ttl, **options))
 
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the entry, with `if_version` only that version of it. Returns whether one was deleted."""
-        return self._run(lambda cache: cache.delete(key, if_version=if_version))
+        return self._command(lambda cache: cache.delete(key, if_version=if_version))
 
     @overload
     def delete_many(self, keys: Iterable[str], *, return_errors: Literal[False] = False) -> int: ...
@@ -278,7 +269,7 @@ class SyncClient(Generic[Value]):
     def delete_many(self, keys: Iterable[str], **options: Any) -> Any:
         """Deletes the entries and returns how many there were. Handles errors like `set_many`."""
         unique_keys = distinct(keys)
-        return self._run(lambda cache: cache.delete_many(unique_keys, **options))
+        return self._command(lambda cache: cache.delete_many(unique_keys, **options))
 
     def get_or_load(
         self,
@@ -321,10 +312,10 @@ class SyncClient(Generic[Value]):
             options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
             load = partial(self._load_saved, partial(self._call_loader, loader))
             found: dict[str, Any] = {}
-            wanted = checked_keys(keys)
+            wanted, seconds = checked_keys(keys), checked_wait(wait)
             span.set_key_count(len(wanted))
             for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
-                found |= sync_read_through.get(self._step, part, load, options, checked_wait(wait))
+                found |= sync_read_through.get(self._step, self._plan(part), load, options, seconds)
             return {key: value for key, value in found.items() if value is not None}
 
     def warm(
@@ -436,7 +427,7 @@ class SyncClient(Generic[Value]):
 
     def touch(self, key: str, ttl: Duration) -> bool:
         """Sets the entry to expire `ttl` seconds from now. Returns whether the entry exists."""
-        return self._run(lambda cache: cache.touch(key, ttl))
+        return self._command(lambda cache: cache.touch(key, ttl))
 
     @overload
     def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
@@ -447,25 +438,28 @@ class SyncClient(Generic[Value]):
     ) -> int | None:
         """Adds `delta` to a counter and returns the result. See `Client.incr` for the options."""
         options: dict[str, Any] = {"initial": initial, "ttl": ttl, "if_present": if_present}
-        total: int | None = self._run(lambda cache: cache.incr(key, delta, **options))
+        total: int | None = self._command(lambda cache: cache.incr(key, delta, **options))
         return total
 
     def invalidate_tag(self, tag: str) -> Invalidated:
         """Removes all entries with the tag, on all nodes."""
-        return self._run(lambda cache: cache.invalidate_tag(tag))
+        return self._command(lambda cache: cache.invalidate_tag(tag))
 
     def invalidate_prefix(self, prefix: str) -> Invalidated:
         """Removes all entries whose key starts with `prefix`, on all nodes."""
-        return self._run(lambda cache: cache.invalidate_prefix(prefix))
+        return self._command(lambda cache: cache.invalidate_prefix(prefix))
 
     def flush_all(self) -> Invalidated:
         """Removes every entry of the cluster, for tests; see `Client.flush_all`."""
-        return self._run(lambda cache: cache.flush_all())
+        return self._command(lambda cache: cache.flush_all())
 
     def scan(self, prefix: str = "", *, values: bool = False) -> SyncScan[Value]:
         """Iterates over the entries whose key starts with `prefix`; with their values if `values`."""
         return SyncScan(
-            lambda request: self._run(lambda cache: cache.scan_page(request)), prefix, values, self._values
+            lambda request: self._command(lambda cache: cache.scan_page(request)),
+            prefix,
+            values,
+            self._values,
         )
 
     def sorted_set(self, key: str, member: type[Member] = str) -> SyncSortedSet[Member, Value]:  # type: ignore[assignment]
@@ -488,7 +482,7 @@ class SyncClient(Generic[Value]):
         self, key: str, limit: int, period: Duration, *, burst: int | None = None, cost: int = 1
     ) -> RateLimitResult:
         """Allows `limit` requests per `period` seconds, and `burst` at once; see `Client.rate_limit`."""
-        return self._run(lambda cache: cache.rate_limit(key, limit, period, burst=burst, cost=cost))
+        return self._command(lambda cache: cache.rate_limit(key, limit, period, burst=burst, cost=cost))
 
     def lock(
         self,
@@ -499,11 +493,11 @@ class SyncClient(Generic[Value]):
         on_lost: Callable[[], object] | None = None,
     ) -> SyncLock:
         """Returns a distributed lock on the key `name`, for a `with` statement; see `Client.lock`."""
-        return SyncLock(self._run, name, ttl, wait, on_lost)
+        return SyncLock(self._command, self._run, name, ttl, wait, on_lost)
 
     def publish(self, topic: str, value: Value) -> int:
         """Sends a message to the topic's subscribers, and returns their number."""
-        return self._run(lambda cache: cache.publish(topic, value))
+        return self._command(lambda cache: cache.publish(topic, value))
 
     def subscribe(self, topic: str, *, timeout: Duration = None) -> SyncSubscription[Value]:
         """Subscribes to a topic; see `Client.subscribe`. `close` ends an iteration in another thread."""
@@ -526,6 +520,7 @@ class SyncClient(Generic[Value]):
         self, work: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_repeatable: bool = False
     ) -> T:
         """Runs `work` with the underlying asyncio Client, like `call`, but is awaitable in any event loop."""
+        forking.warn_if_uwsgi_will_fork()
         while True:
             call = AwaitedCall(work if self._parent is None else self._in_view(work), is_wait=is_repeatable)
             self._begin(call)
@@ -539,7 +534,17 @@ class SyncClient(Generic[Value]):
     ) -> Any:
         with self._telemetry.load_span("get_or_load"):
             load = partial(self._load_saved, lambda _: {key: self._call_loader(call)})
-            return sync_read_through.get(self._step, [key], load, options, wait)[key]
+            return sync_read_through.get(self._step, self._plan([key]), load, options, wait)[key]
+
+    def _plan(self, keys: builtins.list[str]) -> LoadPlan:
+        """Reads the keys. The background thread keeps track of loads, and also detects recursive ones."""
+        if self._needs_background() or (
+            ENCLOSING.get() and any(load.key in keys for load in enclosing_loads())
+        ):
+            return self._step(lambda steps: steps.begin(keys))
+        return self._commands.plan(
+            keys, lambda rest, reads: self._step(lambda steps: steps.begin(rest, reads))
+        )
 
     def _call_loader(self, loader: Callable[..., Any], *arguments: Any) -> Any:
         with self._telemetry.time_loader() as timer:
@@ -557,22 +562,36 @@ class SyncClient(Generic[Value]):
     def _step(self, step: Callable[[ReadThrough], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
         return self._run(lambda cache: step(cache.read_through), is_wait=is_wait)
 
+    def _needs_background(self) -> bool:
+        """Whether commands must pass the near cache, or follow a write that the background has abandoned."""
+        return self._has_near_cache or (self._background is not None and self._background.has_abandoned)
+
+    def _command(
+        self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
+    ) -> T:
+        """Runs a coroutine that awaits nothing but the methods of Commands, normally in this thread."""
+        return self._run(work) if self._needs_background() else run_to_completion(work(self._commands))
+
     def _run(self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
         while True:
             call = ThreadCall(start if self._parent is None else self._in_view(start), is_wait=is_wait)
-            self._begin(call)
+            background = self._begin(call)
             try:
-                return call.result()
+                result = call.result()
             except Interrupted:
                 continue
+            if background.outlives_callers:
+                forking.warn_if_uwsgi_will_fork()
+            return result
 
-    def _begin(self, call: ThreadCall[Any]) -> None:
+    def _begin(self, call: ThreadCall[Any]) -> Background:
+        call.abandoned = self._commands.abandoned()
         while True:
             background = self._background
             if background is None or background.is_stopped:
                 background = self._connect()
             if background.begin(call):
-                return
+                return background
 
     def _connect(self) -> Background:
         forking.refuse_if_finalizing()

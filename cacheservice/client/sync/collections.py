@@ -1,7 +1,6 @@
 """Blocking sorted sets, hashes, lists and sets.
 
-Each wraps its asyncio counterpart and runs it in the calling thread. Only calls to nodes go through the
-background event loop.
+Each wraps its asyncio counterpart and runs it in the calling thread.
 """
 
 from __future__ import annotations
@@ -29,6 +28,9 @@ from cacheservice.client.collections.sorted_set import OnlyIf, SortedSet
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.read_through import ReadThrough
 from cacheservice.client.sync import read_through
+from cacheservice.client.sync.commands import BlockingCommands
+from cacheservice.client.sync.nodes import run_to_completion
+from cacheservice.client.sync.session import Call
 from cacheservice.client.values.arguments import Duration, call_sync
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Values
@@ -42,7 +44,13 @@ class BlockingClient(Protocol[Value]):
     _values: Values[Value]
     _cached_prefixes: tuple[str, ...]
 
+    _commands: BlockingCommands[Value]
+
     def get_many(self, keys: Iterable[str]) -> dict[str, Value]: ...
+
+    def _command(
+        self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
+    ) -> T: ...
 
     def _run(
         self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False
@@ -58,16 +66,20 @@ class BlockingCalls(Generic[Value]):
         self._cached_prefixes = client._cached_prefixes
 
     async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
-        return self._client._run(lambda cache: cache._operate(key, request, is_write=is_write))
+        return self._client._command(lambda cache: cache._operate(key, request, is_write=is_write))
 
     async def _pop(self, pop: Pop) -> Any:
-        return self._client._run(lambda cache: cache._pop(pop))
+        return self._client._command(lambda cache: cache._pop(pop))
 
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
-        self._client._run(lambda cache: cache._undo_pop(pop, wait=wait))
+        pop.is_undone = True
+        if isinstance(pop.response, Call):
+            await self._client._commands.undo_pop(pop)
+        else:
+            self._client._run(lambda cache: cache._undo_pop(pop, wait=wait))
 
     async def _find_collection(self, key: str, request: Any) -> Any:
-        return self._client._run(lambda cache: cache._find_collection(key, request))
+        return self._client._command(lambda cache: cache._find_collection(key, request))
 
     async def _load_collection(
         self,
@@ -80,7 +92,8 @@ class BlockingCalls(Generic[Value]):
         def load(_: object) -> dict[str, bytes | None]:
             return {key: encode(call_sync(loader, key))}
 
-        loaded: bytes | None = read_through.get(self._step, [key], load, options, wait)[key]
+        plan = self._step(lambda steps: steps.begin([key]))
+        loaded: bytes | None = read_through.get(self._step, plan, load, options, wait)[key]
         return loaded
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
@@ -88,16 +101,6 @@ class BlockingCalls(Generic[Value]):
 
     def _step(self, step: Callable[[ReadThrough], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
         return self._client._run(lambda cache: step(cache._collection_loading()), is_wait=is_wait)
-
-
-def _run_to_completion(call: Coroutine[Any, Any, T]) -> T:
-    """Returns the result of a coroutine that never waits."""
-    try:
-        call.send(None)
-    except StopIteration as done:
-        result: T = done.value
-        return result
-    raise RuntimeError("a call of a blocking client has waited for an event loop")
 
 
 class SyncSortedSet(Generic[Member, Value]):
@@ -119,7 +122,7 @@ class SyncSortedSet(Generic[Member, Value]):
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
         """Adds members with their scores, and updates the scores of existing members."""
-        return _run_to_completion(
+        return run_to_completion(
             self._set.add(
                 scores, only_if=only_if, keep_highest=keep_highest, keep_lowest=keep_lowest, **options
             )
@@ -135,33 +138,31 @@ class SyncSortedSet(Generic[Member, Value]):
         **options: Unpack[WriteOptions],
     ) -> Incremented[float]:
         """Adds `delta` to the score of a member. A new member starts at 0."""
-        return _run_to_completion(
+        return run_to_completion(
             self._set.incr(member, delta, keep_highest=keep_highest, keep_lowest=keep_lowest, **options)
         )
 
     def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Removes members."""
-        return _run_to_completion(self._set.remove(*members, **options))
+        return run_to_completion(self._set.remove(*members, **options))
 
     def remove_ranks(
         self, first: int, count: int, *, highest_first: bool = False, **options: Unpack[WriteOptions]
     ) -> MembersWrite:
         """Removes `count` members from the rank `first` on."""
-        return _run_to_completion(
-            self._set.remove_ranks(first, count, highest_first=highest_first, **options)
-        )
+        return run_to_completion(self._set.remove_ranks(first, count, highest_first=highest_first, **options))
 
     def remove_scores(
         self, low: float = -math.inf, high: float = math.inf, **options: Unpack[WriteOptions]
     ) -> MembersWrite:
         """Removes the members with scores from `low` to `high`, both included."""
-        return _run_to_completion(self._set.remove_scores(low, high, **options))
+        return run_to_completion(self._set.remove_scores(low, high, **options))
 
     def range(
         self, first: int = 0, count: int | None = None, *, highest_first: bool = False
     ) -> list[tuple[Member, float]]:
         """Returns the members with their scores from the rank `first` on: all, or up to `count`."""
-        return _run_to_completion(self._set.range(first, count, highest_first=highest_first))
+        return run_to_completion(self._set.range(first, count, highest_first=highest_first))
 
     def range_by_score(
         self,
@@ -173,19 +174,19 @@ class SyncSortedSet(Generic[Member, Value]):
         highest_first: bool = False,
     ) -> list[tuple[Member, float]]:
         """Returns the members with scores from `low` to `high`, both included."""
-        return _run_to_completion(
+        return run_to_completion(
             self._set.range_by_score(low, high, offset=offset, count=count, highest_first=highest_first)
         )
 
     def count(self, low: float = -math.inf, high: float = math.inf) -> int:
         """Returns how many members have scores from `low` to `high`, both included."""
-        return _run_to_completion(self._set.count(low, high))
+        return run_to_completion(self._set.count(low, high))
 
     def entries(
         self, prefix: str, first: int = 0, count: int = 20, *, highest_first: bool = True
     ) -> list[tuple[Member, Value | None]]:
         """Returns a range of members, each with the cached value at the key `prefix + member`."""
-        return _run_to_completion(self._set.entries(prefix, first, count, highest_first=highest_first))
+        return run_to_completion(self._set.entries(prefix, first, count, highest_first=highest_first))
 
     def get_or_load(
         self,
@@ -198,21 +199,21 @@ class SyncSortedSet(Generic[Member, Value]):
     ) -> list[tuple[Member, float]]:
         """Reads the set like `range`. On a miss, calls `loader(key)` for all its members, and caches them."""
         load: Any = loader
-        return _run_to_completion(
+        return run_to_completion(
             self._set.get_or_load(load, first, count, highest_first=highest_first, **options)
         )
 
     def scores(self, *members: Member) -> dict[Member, float]:
         """Returns the scores of the given members that are in the set."""
-        return _run_to_completion(self._set.scores(*members))
+        return run_to_completion(self._set.scores(*members))
 
     def rank(self, member: Member, *, highest_first: bool = False) -> int | None:
         """Returns how many members are before this one; None if it is not in the set."""
-        return _run_to_completion(self._set.rank(member, highest_first=highest_first))
+        return run_to_completion(self._set.rank(member, highest_first=highest_first))
 
     def size(self) -> int:
         """Returns the number of members."""
-        return _run_to_completion(self._set.size())
+        return run_to_completion(self._set.size())
 
 
 class SyncHash(Generic[Value]):
@@ -233,40 +234,40 @@ class SyncHash(Generic[Value]):
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
         """Writes fields; with `if_absent`, only fields that the hash lacks."""
-        return _run_to_completion(self._hash.set(fields, field_ttl=field_ttl, if_absent=if_absent, **options))
+        return run_to_completion(self._hash.set(fields, field_ttl=field_ttl, if_absent=if_absent, **options))
 
     def get(self, name: str) -> Value | None:
         """Returns the value of a field, or None."""
-        return _run_to_completion(self._hash.get(name))
+        return run_to_completion(self._hash.get(name))
 
     def get_many(self, names: Iterable[str]) -> dict[str, Value]:
         """Returns the values of the given fields that exist."""
-        return _run_to_completion(self._hash.get_many(names))
+        return run_to_completion(self._hash.get_many(names))
 
     def all(self) -> dict[str, Value]:
         """Returns all fields, in the order of their names."""
-        return _run_to_completion(self._hash.all())
+        return run_to_completion(self._hash.all())
 
     def get_or_load(
         self, loader: Callable[[str], Mapping[str, Value] | None], **options: Unpack[LoadOptions]
     ) -> dict[str, Value]:
         """Reads the hash like `all`. On a miss, calls `loader(key)` for all its fields, and caches them."""
         load: Any = loader
-        return _run_to_completion(self._hash.get_or_load(load, **options))
+        return run_to_completion(self._hash.get_or_load(load, **options))
 
     def incr(
         self, name: str, delta: int = 1, *, initial: int = 0, **options: Unpack[WriteOptions]
     ) -> Incremented[int]:
         """Adds `delta` to a counter, which starts at `initial` if it is missing."""
-        return _run_to_completion(self._hash.incr(name, delta, initial=initial, **options))
+        return run_to_completion(self._hash.incr(name, delta, initial=initial, **options))
 
     def remove(self, *names: str, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Removes fields."""
-        return _run_to_completion(self._hash.remove(*names, **options))
+        return run_to_completion(self._hash.remove(*names, **options))
 
     def size(self) -> int:
         """Returns the number of fields."""
-        return _run_to_completion(self._hash.size())
+        return run_to_completion(self._hash.size())
 
 
 class SyncValueList(Generic[Value]):
@@ -286,7 +287,7 @@ class SyncValueList(Generic[Value]):
         **options: Unpack[WriteOptions],
     ) -> CollectionWrite:
         """Adds elements one by one at the end, or `at_front`."""
-        return _run_to_completion(
+        return run_to_completion(
             self._list.push(*elements, at_front=at_front, keep_newest=keep_newest, **options)
         )
 
@@ -294,11 +295,11 @@ class SyncValueList(Generic[Value]):
         self, count: int = 1, *, at_front: bool = False, **options: Unpack[WriteOptions]
     ) -> Popped[Value]:
         """Removes up to `count` elements from the end, or `at_front`, and returns them."""
-        return _run_to_completion(self._list.pop(count, at_front=at_front, **options))
+        return run_to_completion(self._list.pop(count, at_front=at_front, **options))
 
     def range(self, first: int = 0, count: int | None = None) -> list[Value]:
         """Returns the elements from the position `first` on (-1: the last): all, or up to `count`."""
-        return _run_to_completion(self._list.range(first, count))
+        return run_to_completion(self._list.range(first, count))
 
     def get_or_load(
         self,
@@ -312,11 +313,11 @@ class SyncValueList(Generic[Value]):
         On a miss, calls `loader(key)` for all its elements, and caches them.
         """
         load: Any = loader
-        return _run_to_completion(self._list.get_or_load(load, first, count, **options))
+        return run_to_completion(self._list.get_or_load(load, first, count, **options))
 
     def size(self) -> int:
         """Returns the number of elements."""
-        return _run_to_completion(self._list.size())
+        return run_to_completion(self._list.size())
 
 
 class SyncUnsortedSet(Generic[Member, Value]):
@@ -330,23 +331,23 @@ class SyncUnsortedSet(Generic[Member, Value]):
 
     def add(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Adds members."""
-        return _run_to_completion(self._set.add(*members, **options))
+        return run_to_completion(self._set.add(*members, **options))
 
     def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Removes members."""
-        return _run_to_completion(self._set.remove(*members, **options))
+        return run_to_completion(self._set.remove(*members, **options))
 
     def contains(self, member: Member) -> bool:
         """Whether the member is in the set."""
-        return _run_to_completion(self._set.contains(member))
+        return run_to_completion(self._set.contains(member))
 
     def contains_many(self, members: Iterable[Member]) -> set[Member]:
         """Returns the given members that are in the set."""
-        return _run_to_completion(self._set.contains_many(members))
+        return run_to_completion(self._set.contains_many(members))
 
     def members(self) -> set[Member]:
         """Returns all members, in pages of 10,000."""
-        return _run_to_completion(self._set.members())
+        return run_to_completion(self._set.members())
 
     def get_or_load(
         self, loader: Callable[[str], abc.Collection[Member] | None], **options: Unpack[LoadOptions]
@@ -356,20 +357,20 @@ class SyncUnsortedSet(Generic[Member, Value]):
         On a miss, calls `loader(key)` for all its members, and caches them.
         """
         load: Any = loader
-        return _run_to_completion(self._set.get_or_load(load, **options))
+        return run_to_completion(self._set.get_or_load(load, **options))
 
     def random(self, count: int = 1) -> list[Member]:
         """Returns up to `count` different members, chosen at random."""
-        return _run_to_completion(self._set.random(count))
+        return run_to_completion(self._set.random(count))
 
     def union(self, *keys: str) -> set[Member]:
         """Returns the members that are in this set or in any of the sets at `keys`."""
-        return _run_to_completion(self._set.union(*keys))
+        return run_to_completion(self._set.union(*keys))
 
     def intersection(self, *keys: str) -> set[Member]:
         """Returns the members that are in this set and in all the sets at `keys`."""
-        return _run_to_completion(self._set.intersection(*keys))
+        return run_to_completion(self._set.intersection(*keys))
 
     def size(self) -> int:
         """Returns the number of members."""
-        return _run_to_completion(self._set.size())
+        return run_to_completion(self._set.size())

@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 import warnings
+from contextlib import suppress
 from typing import Any, Protocol
 
 _FORK_HOOKS = "py-call-uwsgi-fork-hooks"
@@ -62,7 +63,7 @@ def refuse_if_finalizing() -> None:
 
 
 def warn_if_uwsgi_will_fork() -> None:
-    """Warns before a thread is started in a process that uWSGI will fork without the hooks of os.fork."""
+    """Warns of a thread that stays in a process that uWSGI will fork without the hooks of os.fork."""
     uwsgi: Any = sys.modules.get("uwsgi")  # Only uWSGI has this module, and loads it before the application.
     if not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() or uwsgi.mule_id():
         return
@@ -70,7 +71,7 @@ def warn_if_uwsgi_will_fork() -> None:
         return  # A spooler, or a single process without a master.
     if uwsgi.opt.get(_FORK_HOOKS, b"false") in (b"false", b"off", b"no", b"0"):
         warnings.warn(
-            "the cache is used before uWSGI forks its workers, which can then hang at their start: set the"
+            "a cache thread runs before uWSGI forks its workers, which can then hang at their start: set the"
             f" uWSGI option `{_FORK_HOOKS} = true` or `lazy-apps = true`, or do not use the cache at import",
             RuntimeWarning,
             stacklevel=1,  # Python then shows it once per process.
@@ -105,7 +106,7 @@ def _after_fork_in_child() -> None:
 
 
 def _at_exit() -> None:
-    with gate:
+    with gate, suppress(RuntimeError):  # Python 3.12 cannot start the thread of a paused client here.
         _close_all()
 
 

@@ -23,14 +23,16 @@ class SyncLock(BaseLock):
     def __init__(
         self,
         run: Callable[..., Any],
+        run_in_background: Callable[..., Any],
         name: str,
         ttl: Duration,
         wait: Duration,
         on_lost: Callable[[], object] | None,
     ) -> None:
-        """`run` runs a coroutine with a SyncClient's asyncio client, which is replaced at each fork."""
+        """Both functions run a coroutine with a client. Renewals need the timers of an event loop."""
         super().__init__(name, ttl, wait, on_lost)
         self._run = run
+        self._run_in_background = run_in_background
         self._released = threading.Event()
         self._renewing = threading.Lock()
         self._renewed: Claim | None = None
@@ -100,5 +102,5 @@ class SyncLock(BaseLock):
                 return
             with lock._renewing:
                 if not released.is_set():
-                    lock._run(claim.renew)
+                    lock._run_in_background(claim.renew)
             del lock

@@ -25,17 +25,16 @@ class Run(Protocol):
 
 def get(
     run: Run,
-    keys: list[str],
+    plan: LoadPlan,
     loader: Callable[[list[str]], Mapping[str, Any]],
     options: CachingOptions,
     wait: float | None,
 ) -> dict[str, Any]:
-    """Returns the keys' cached values, and loads missing ones with `loader` in the calling thread.
+    """Returns the plan's cached values, and loads missing ones with `loader` in the calling thread.
 
     If a value is due for a refresh, one caller refreshes it before it returns; the others return the current
     value.
     """
-    plan: LoadPlan = run(lambda steps: steps.begin(keys))
     _load(run, plan, [*plan.due, *plan.refreshes], loader, options)
     if plan.awaited:
         until = math.inf if wait is None else time.monotonic() + wait

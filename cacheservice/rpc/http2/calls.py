@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.futures import shield_quietly
-from cacheservice.rpc.deadlines import CLOCK_HEADER, ServerClock
+from cacheservice.rpc.deadlines import ServerClock, reading_in
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -55,6 +55,15 @@ def failure_of(end: End) -> CallFailed | None:
     """Returns the reason why a call has failed; None if it has not."""
     status = status_of(end)
     return None if status.code == OK else CallFailed(status, maybe_executed=not end.was_refused)
+
+
+def stream_failure(end: End, was_accepted: bool) -> CallFailed | None:
+    """Like `failure_of`, for a stream. `was_accepted` is whether the server had sent its response headers."""
+    failure = failure_of(end)
+    if failure is not None and not was_accepted and failure.status.code not in _PROXY_CODES:
+        # The server has read no message, for instance because it does not know the caller.
+        failure.maybe_executed = False
+    return failure
 
 
 class UnaryCall:
@@ -168,10 +177,9 @@ class ClientCall:
             # The server at this port does not speak gRPC, so what follows is not a message.
             self._finish(failure_of(End(headers)))
             self.cancel()
-        reading = headers.get(CLOCK_HEADER, "")
-        if reading.isdecimal() and len(reading) < 19 and int(reading):
+        if reading := reading_in(headers):
             self.has_clock = True
-            self.clock.observe(int(reading))
+            self.clock.observe(reading)
         if not self.accepted.done():
             self.accepted.set_result(None)
 
@@ -179,11 +187,7 @@ class ClientCall:
         """Does nothing: `stream_ended` follows for a client."""
 
     def stream_ended(self, end: End) -> None:
-        failure = failure_of(end)
-        if failure is not None and not self.accepted.done() and failure.status.code not in _PROXY_CODES:
-            # The server has read no message, for instance because it does not know the caller.
-            failure.maybe_executed = False
-        self._finish(failure)
+        self._finish(stream_failure(end, self.accepted.done()))
 
     def _finish(self, failure: CallFailed | None) -> None:
         if self.ended.done():

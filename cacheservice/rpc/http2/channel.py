@@ -12,6 +12,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from cacheservice.address import endpoint
 from cacheservice.error_copies import copy_error
+from cacheservice.futures import UPKEEP
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
 from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
@@ -177,7 +178,7 @@ class Connector:
             raise ConnectFailed.late(target, timeout) from None
         except (OSError, UnicodeError) as error:
             # UnicodeError means that the host is not a valid name.
-            reason, is_refused = _describe(error), isinstance(error, ConnectionRefusedError)
+            reason, is_refused = describe_error(error), isinstance(error, ConnectionRefusedError)
         finally:
             for one in opened:
                 one.abort()
@@ -194,7 +195,7 @@ def _authorization_header(value: str) -> bytes:
     return encode_headers([("authorization", value)])
 
 
-def _describe(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Returns a short description of a connection error, such as "Connection refused"."""
     if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and error.errno and error.errno > 0:
         return os.strerror(error.errno)
@@ -236,6 +237,15 @@ class Channel:
         """One future for each call in flight."""
         self._is_closed = False
 
+    @staticmethod
+    async def sleep(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    @staticmethod
+    def time() -> float:
+        """Returns the time, in seconds, of the clock by which calls expire."""
+        return asyncio.get_running_loop().time()
+
     async def connect(self, timeout: float | None = None) -> Http2Protocol:
         """Returns the connection for a new call.
 
@@ -276,7 +286,7 @@ class Channel:
         return self._current
 
     def _start_connecting(self) -> asyncio.Task[Http2Protocol]:
-        self._connecting = asyncio.create_task(self._open_connection())
+        self._connecting = asyncio.create_task(self._open_connection(), name=UPKEEP)
         self._connecting.add_done_callback(self._connected)
         return self._connecting
 

@@ -52,8 +52,8 @@ MAX_HELD_BYTES: Final = 65_536
 SMALL_BYTES: Final = 1_024
 """Larger writes flush a CorkedWriter immediately, so that the peer can start to process them."""
 
-_PING = b"alive?  "
-_NO_LINGER: Final = struct.pack("ii", 1, 0)
+PING = b"alive?  "
+NO_LINGER: Final = struct.pack("ii", 1, 0)
 _TCP_INFO: Final[int] = getattr(socket, "TCP_INFO", 0) if sys.platform.startswith("linux") else 0
 
 
@@ -170,7 +170,7 @@ class Http2Protocol(asyncio.Protocol):
         if self._accept is None and self._socket is not None:
             # Otherwise the kernel would go on sending the requests of a closed connection, for minutes.
             with suppress(OSError):
-                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
         self._on_open(self)
 
     def use_tcp_keepalive(self) -> None:
@@ -362,7 +362,7 @@ class Http2Protocol(asyncio.Protocol):
             self._timer.cancel()
             self._awaits_ping_ack = self._is_suspect = True
             self._has_received = False
-            self.connection.ping(_PING)
+            self.connection.ping(PING)
             self._timer = self._loop.call_later(seconds, self._keepalive)
 
     def _keepalive(self) -> None:
@@ -393,7 +393,7 @@ class Http2Protocol(asyncio.Protocol):
         self._is_suspect = False
         self._awaits_ping_ack = not self._has_received
         if self._awaits_ping_ack:
-            self.connection.ping(_PING)
+            self.connection.ping(PING)
         self._has_received = False
         seconds = PING_TIMEOUT_SECONDS if self._awaits_ping_ack else KEEPALIVE_SECONDS
         self._timer = self._loop.call_later(seconds, self._keepalive)

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from cacheservice.client.client import parts
+from cacheservice.client.commands import parts
 from cacheservice.clock import Clock
 from cacheservice.tools.importers.source import (
     MAX_SOURCE_VALUE_BYTES,

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
 from cacheservice.client import Client
-from cacheservice.client.client import parts
 from cacheservice.client.cluster.nodes import Nodes
+from cacheservice.client.commands import parts
 from cacheservice.clock import Clock
 from cacheservice.errors import (
     AnswerTooLarge,

@@ -14,6 +14,7 @@ pytest.importorskip("fastapi")
 import cacheservice
 from cacheservice import Client, SyncClient
 from cacheservice.client import Hash, SortedSet, UnsortedSet, ValueList
+from cacheservice.client.commands import Commands
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.dogpile import CacheServiceBackend
 from cacheservice.contrib.fastapi import ResponseCache
@@ -25,7 +26,6 @@ INTERNAL = {
     "scan_page",
     "placement",
     "read_through",
-    "allows_direct_reads",
     "node_addresses",
     "deserializer",
     "validate_key",
@@ -35,7 +35,15 @@ INTERNAL = {
 
 def test_the_program_uses_every_public_method() -> None:
     used = {node.attr for node in ast.walk(ast.parse(PROGRAM.read_text())) if isinstance(node, ast.Attribute)}
-    for kind in (Client, SyncClient, *COLLECTIONS, CacheServiceCache, CacheServiceBackend, ResponseCache):
+    for kind in (
+        Commands,
+        Client,
+        SyncClient,
+        *COLLECTIONS,
+        CacheServiceCache,
+        CacheServiceBackend,
+        ResponseCache,
+    ):
         # What a framework's class has, and ours does not change, is the framework's.
         own = {name for name in vars(kind) if not name.startswith("_")}
         assert own - used - INTERNAL == set(), kind

@@ -257,7 +257,7 @@ async def test_nobody_there(connect: Connect) -> None:
 @pytest.fixture
 def unary_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sends single operations as unary calls, like those with large values. test_once.py covers batches."""
-    monkeypatch.setattr("cacheservice.client.client.MAX_ON_STREAM", -1)
+    monkeypatch.setattr("cacheservice.client.commands.MAX_ON_STREAM", -1)
 
 
 class Silent(CacheServiceServicer):

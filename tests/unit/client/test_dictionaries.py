@@ -14,7 +14,6 @@ import pytest
 
 from cacheservice import Client, NearCache, SyncClient
 from cacheservice.certificates import Tls
-from cacheservice.client.sync.direct_reads import WARMUP_READS
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.operations import Delete
@@ -204,24 +203,15 @@ async def test_responses_are_cut_by_the_size_of_the_decompressed_values(
 
 
 @pytest.mark.parametrize("expands", [True, False])
-async def test_a_thread_that_reads_alone_has_dictionaries_of_its_own(
-    node: Compressing, expands: bool
-) -> None:
+async def test_the_blocking_client_receives_dictionaries(node: Compressing, expands: bool) -> None:
     entries = node.fill() | node.fill("b:", "place")
 
     def read() -> None:
         with SyncClient(node.address, timeout=60, expand_values=expands) as cache:
             assert cache.get_many(entries) == entries
-            assert cache._background is not None
-            lone = cache._background._direct
-            assert lone is not None
-            for _ in range(1_000 * WARMUP_READS):
-                if lone.read(["missing"]) is not None:
-                    break
-                cache.get("missing")
-            assert lone.read(["a:0"]) == [entries["a:0"]]
-            assert lone.read([*entries, "missing"]) == [*entries.values(), None]
-            received = lone._calls[node.address]._dictionaries._decompressors
+            assert cache.get("a:0") == entries["a:0"]
+            stream = cache._commands._inspect(lambda router: router.stream("a:0"))
+            received = stream._dictionaries._decompressors
             assert len(received) >= 2 if expands else not received
 
     await asyncio.to_thread(read)

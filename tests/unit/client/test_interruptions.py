@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import pytest
 
 from cacheservice import Client, SyncClient, TopicMessage
 from cacheservice.client.sync.background import ThreadCall
+from cacheservice.client.sync.commands import BlockingRouter
 from cacheservice.errors import DeadlineExceeded, InvalidArgument
 from tests.unit.client.conftest import Connect
 
@@ -22,16 +23,19 @@ class Alarm(BaseException):
 @contextmanager
 def interrupted(*, after_the_answer: bool) -> Iterator[None]:
     """Interrupts the next wait of a SyncClient."""
-    wait = ThreadCall.result
 
-    def result(call: ThreadCall[Any]) -> None:
-        patch.undo()
-        if after_the_answer:
-            wait(call)
-        raise Alarm
+    def interrupting(wait: Callable[..., object]) -> Callable[..., None]:
+        def interrupt(*arguments: object) -> None:
+            patch.undo()
+            if after_the_answer:
+                wait(*arguments)
+            raise Alarm
+
+        return interrupt
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ThreadCall, "result", result)
+        patch.setattr(ThreadCall, "result", interrupting(ThreadCall.result))
+        patch.setattr(BlockingRouter, "run", interrupting(BlockingRouter.run))
         with pytest.raises(Alarm):
             yield
 
@@ -90,6 +94,19 @@ async def test_an_interrupted_thread_loses_nothing(address: str, after_the_answe
             assert [next(messages), next(messages)] == [TopicMessage(b"1"), TopicMessage(b"2")]
 
     await asyncio.to_thread(work)
+
+
+async def test_an_interrupted_miss_releases_its_lease(address: str, cache: Client) -> None:
+    def work() -> None:
+        with SyncClient(address, timeout=20) as blocking:
+            with interrupted(after_the_answer=True):
+                blocking.get_or_load("a", lambda _: b"never")
+            for thread in threading.enumerate():
+                if thread.name == "cacheservice lease release":
+                    thread.join()
+
+    await asyncio.to_thread(work)
+    assert (await cache._read_leased("a")).token
 
 
 async def test_a_subscription_goes_on_after_a_timeout(cache: Client) -> None:

@@ -89,7 +89,7 @@ def test_a_view_that_reconnects_in_a_new_loop_leaves_the_clients_codec(blocking:
 
 
 def test_a_blocking_view_applies_to_all_methods(blocking: SyncClient) -> None:
-    blocking.typed(User).set("a", ADA)
+    blocking.typed(User).call(lambda users: users.set("a", ADA))
     assert blocking._finalizer is not None
     assert blocking._finalizer.alive, "dropping the view must not end the client's thread"
     users = blocking.typed(User)

@@ -15,11 +15,11 @@ from uuid import UUID
 import pytest
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.client.client import MAX_ON_STREAM
 from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import ValueList
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
+from cacheservice.client.commands import MAX_ON_STREAM
 from cacheservice.client.sync.collections import (
     SyncHash,
     SyncSortedSet,

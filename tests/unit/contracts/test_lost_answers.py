@@ -182,7 +182,7 @@ async def test_counters_and_conditions_get_their_original_results(
 ) -> None:
     async with Client(lossy.targets[0], timeout=20, routing="proxy") as cache:
         await cache.get("n")
-        monkeypatch.setattr("cacheservice.client.client.MAX_ON_STREAM", max_on_stream)
+        monkeypatch.setattr("cacheservice.client.commands.MAX_ON_STREAM", max_on_stream)
         await cache.incr("n")
 
         async def is_done() -> bool:

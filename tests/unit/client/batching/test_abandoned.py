@@ -14,7 +14,7 @@ from google.rpc.code_pb2 import DEADLINE_EXCEEDED, UNAVAILABLE
 
 from cacheservice.address import split_address
 from cacheservice.client import Client
-from cacheservice.client.client import MAX_ON_STREAM
+from cacheservice.client.commands import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, Unavailable, WrongKind
 from cacheservice.node.shard.completions import PINNED_MS
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector

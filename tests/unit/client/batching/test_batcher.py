@@ -25,7 +25,7 @@ from cacheservice.client.batching.batch import (
     WriteBatch,
 )
 from cacheservice.client.batching.batcher import MIN_BATCH_KEYS, Batcher
-from cacheservice.client.batching.callers import MultiKeyCaller, SingleKeyCallers
+from cacheservice.client.batching.callers import Future, MultiKeyCaller, SingleKeyCallers
 from cacheservice.errors import InvalidArgument, NoOwnerReachable
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.v1 import cache_pb2 as pb
@@ -101,7 +101,7 @@ async def test_operations_on_one_key_are_done_in_their_order(
     steps: list[tuple[str, str]], in_flight: int
 ) -> None:
     waiting, node, model = pending(), NaiveNode(), NaiveNode()
-    expected: list[tuple[asyncio.Future[Any], Any]] = []
+    expected: list[tuple[Future[Any], Any]] = []
     for number, (step, key) in enumerate(steps):
         match step:
             case "read":
@@ -154,7 +154,7 @@ async def test_what_waits_leaves_together_in_two_halves(read: Callable[[Batcher,
 )
 async def test_a_part_of_reads_asks_for_the_same(kind: type[ReadBatch]) -> None:
     futures = [asyncio.get_running_loop().create_future() for _ in range(3)]
-    part = kind(["a", "b", "c"], SingleKeyCallers(futures), TIMES, nearest=True).select([0, 2])
+    part = kind(["a", "b", "c"], SingleKeyCallers([*futures]), TIMES, nearest=True).select([0, 2])
     assert isinstance(part, kind)
     assert (part.keys, part.nearest, part.deadlines) == (["a", "c"], True, TIMES)
     part.fail(InvalidArgument("no"))

@@ -10,7 +10,7 @@ import pytest
 
 from cacheservice.address import split_address
 from cacheservice.client import Client
-from cacheservice.client.client import MAX_ON_STREAM
+from cacheservice.client.commands import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 from cacheservice.testing.relay import Relay
 from tests.steady_time import SteadyTime

@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice.address import split_address
 from cacheservice.client import Client
-from cacheservice.client.batching import reconnect
+from cacheservice.client.aio import reconnect
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.errors import (
     CacheServiceError,
@@ -441,7 +441,7 @@ async def test_silent_connections_cost_one_unary_call_together(
         await nodes.call(
             lambda node, _: node.cache.Get(pb.GetRequest(key="k"), timeout=0.01), idempotent=False
         )
-    assert not any(connection.accepts_calls for connection in connections)
+    assert all(connection and not connection.accepts_calls for connection in connections)
 
 
 async def test_what_waits_for_a_silent_node_goes_to_the_first_that_is_back(

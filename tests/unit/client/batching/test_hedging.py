@@ -86,7 +86,7 @@ def answer(*values: bytes) -> pb.ExchangeResponse:
 
 async def test_the_first_response_counts_and_an_error_only_when_both_have_one() -> None:
     futures = [asyncio.get_running_loop().create_future() for _ in range(3)]
-    first = ReadBatch(["a", "b", "c"], SingleKeyCallers(futures), TIMES)
+    first = ReadBatch(["a", "b", "c"], SingleKeyCallers([*futures]), TIMES)
     first.receiver = race = Race.of(first.receiver, 3, [0, 1])
     second = HotReadBatch(["a", "b"], race.select([0, 1]), TIMES)
     second.select([0]).fail(Unavailable("no"))

@@ -1,0 +1,1 @@
+"""The asyncio driver of the client's core."""

@@ -1,0 +1,111 @@
+"""Connects a Router to an asyncio event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from cacheservice.client.aio.reconnect import keep_open
+from cacheservice.client.batching.batch import Batch
+from cacheservice.client.batching.callers import Future
+from cacheservice.client.batching.node_stream import Driver, Link, NodeStream
+from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.cluster.nodes import Nodes
+from cacheservice.client.cluster.topology import TopologyWatch
+from cacheservice.errors import Unavailable
+from cacheservice.futures import UPKEEP
+from cacheservice.otel import TracedFuture
+from cacheservice.rpc.channel import ClientCall
+
+_log = logging.getLogger(__name__)
+
+
+class AsyncioDriver(Driver):
+    """Keeps a connection to every node open. Must be created in a running event loop."""
+
+    def __init__(self, nodes: Nodes, watch: TopologyWatch) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._nodes = nodes
+        self._watch = watch
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def time(self) -> float:
+        return self._loop.time()
+
+    def future_factory(self, *, is_traced: bool) -> Callable[[], Future[Any]]:
+        return partial(TracedFuture, self._loop) if is_traced else self._loop.create_future
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._loop.call_later(seconds, callback)
+
+    def link(self, stream: NodeStream) -> Link:
+        link = AsyncioLink(stream, self._nodes.at(stream.address))
+        self._tasks.add(link.task)
+        link.task.add_done_callback(self._tasks.discard)
+        return link
+
+    def on_ring_mismatch(self, address: str, epoch: int) -> None:
+        self._watch.on_ring_mismatch(address, epoch)
+
+    def closed(self) -> Awaitable[object]:
+        """Done when the sockets are closed, after `Router.close`."""
+        return asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+class AsyncioLink(Link):
+    """A connection that a task reopens whenever it ends."""
+
+    def __init__(self, stream: NodeStream, stubs: NodeStubs) -> None:
+        self.stream = stream
+        self.call: ClientCall | None = None
+        self.is_wanted = asyncio.Event()
+        """Set to cut the reconnect backoff short."""
+        self._loop = asyncio.get_running_loop()
+        self._close_reason = "the client was closed"
+        self.task = asyncio.create_task(keep_open(self, stubs), name=UPKEEP)
+        # Not in the task itself, because a task that is cancelled before its first step never runs.
+        self.task.add_done_callback(self._closed)
+
+    def is_blocked(self) -> bool:
+        return self.call is None or self.call.stream.is_blocked
+
+    def schedule_flush(self, *, after_callers: bool) -> None:
+        if self.call is None:
+            self.is_wanted.set()
+        elif after_callers:
+            self._loop.call_soon(self._loop.call_soon, self._flush)
+        else:
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        try:
+            self.stream.flush()
+        except Exception:
+            _log.exception("bug in the client; reopening the stream to %s", self.stream.address)
+            self.reopen()
+
+    def send(self, message: bytes, batches: list[Batch]) -> None:
+        del batches
+        if self.call is not None:
+            self.call.stream.send(message)
+
+    def probe(self, seconds: float) -> None:
+        if self.call is not None:
+            self.call.probe(seconds)
+
+    def reopen(self) -> None:
+        if self.call is not None:
+            self.call.cancel()
+
+    def close(self, reason: str) -> None:
+        self._close_reason = reason
+        self.task.cancel()
+
+    def _closed(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():
+            address = self.stream.address
+            _log.error("bug in the client; %s will not be used again", address, exc_info=task.exception())
+        self.stream.failed(Unavailable(self._close_reason))

@@ -1,0 +1,274 @@
+"""Connects a Router to sockets that a calling thread polls. Nothing happens between calls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from heapq import heappop, heappush
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from cacheservice.client.batching.batch import Batch
+from cacheservice.client.batching.callers import Future
+from cacheservice.client.batching.node_stream import Driver, Link, NodeStream
+from cacheservice.client.cluster.channel import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, Backoff
+from cacheservice.client.cluster.nodes import stream_error
+from cacheservice.client.sync.nodes import BlockingNodes
+from cacheservice.errors import Unavailable
+from cacheservice.rpc.channel import (
+    CONNECT_SECONDS,
+    CallFailed,
+    ConnectFailed,
+    PolledCall,
+    PolledConnection,
+    Poller,
+    real_time,
+)
+from cacheservice.rpc.deadlines import ClockEstimate
+
+
+class Result:
+    """The future of this driver. The first outcome counts, and any thread may cancel it."""
+
+    def __init__(self) -> None:
+        self.is_done = False
+        self.is_sent = False
+        """Whether this is a write that a discarded router has sent, so that it must keep its request id."""
+        self.traceparent = ""
+        self._is_cancelled = False
+        self._value: Any = None
+        self._error: BaseException | None = None
+        self._callback: Callable[[Any], object] | None = None
+
+    def done(self) -> bool:
+        return self.is_done
+
+    def cancelled(self) -> bool:
+        return self._is_cancelled
+
+    def exception(self) -> BaseException | None:
+        return self._error
+
+    def result(self) -> Any:
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+    def add_done_callback(self, callback: Callable[[Any], object], /) -> None:
+        """Sets the only callback."""
+        self._callback = callback
+
+    def set_result(self, value: Any, /) -> None:
+        if not self.is_done:
+            self._value = value
+            self._finish()
+
+    def set_exception(self, error: BaseException, /) -> None:
+        if not self.is_done:
+            self._error = error
+            self._finish()
+
+    def cancel(self) -> None:
+        if not self.is_done:
+            self._is_cancelled = True
+            self._finish()
+
+    def _finish(self) -> None:
+        self.is_done = True
+        callback, self._callback = self._callback, None
+        if callback is not None:
+            callback(self)
+
+
+class BlockingDriver(Driver):
+    """Timers and connections for one thread at a time. It adds each write to `sent` before sending it."""
+
+    def __init__(self, nodes: BlockingNodes, sent: dict[int, Batch]) -> None:
+        self.nodes = nodes
+        self.sent = sent
+        self.poller = Poller()
+        self.links: set[BlockingLink] = set()
+        self.to_flush: list[BlockingLink] = []
+        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._timer_count = 0
+
+    def time(self) -> float:
+        return real_time()
+
+    def future_factory(self, *, is_traced: bool) -> Callable[[], Future[Any]]:
+        del is_traced  # The thread that creates a future need not be its caller.
+        factory: Any = Result
+        return factory  # type: ignore[no-any-return]
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._timer_count += 1
+        heappush(self._timers, (real_time() + seconds, self._timer_count, callback))
+
+    def link(self, stream: NodeStream) -> Link:
+        link = BlockingLink(self, stream)
+        self.links.add(link)
+        return link
+
+    def on_ring_mismatch(self, address: str, epoch: int) -> None:
+        del address, epoch
+        self.nodes.expire_topology()
+
+    def flush(self) -> None:
+        """Sends the queued operations, as far as possible."""
+        while self.to_flush:
+            self.to_flush.pop(0).flush()
+
+    def seconds_to_timer(self, limit: float) -> float:
+        return min(limit, self._timers[0][0] - real_time()) if self._timers else limit
+
+    def run_timers(self, now: float) -> None:
+        while self._timers and self._timers[0][0] <= now:
+            heappop(self._timers)[2]()
+
+    def close(self) -> None:
+        """Closes all sockets, without telling the router."""
+        for link in list(self.links):
+            link.disconnect()
+
+
+class BlockingLink(Link):
+    """A connection that is opened for its first operation. After a failure it is reopened with backoff."""
+
+    def __init__(self, driver: BlockingDriver, stream: NodeStream) -> None:
+        self._driver = driver
+        self._stream = stream
+        self._connection: PolledConnection | None = None
+        self._call: PolledCall | None = None
+        self._backoff = Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
+        self._retry_at = 0.0
+        """The time before which no connection is opened."""
+
+    def is_blocked(self) -> bool:
+        return self._call is None or self._call.stream.is_blocked
+
+    def schedule_flush(self, *, after_callers: bool) -> None:
+        del after_callers
+        self._driver.to_flush.append(self)
+
+    def flush(self) -> None:
+        if self._connection is not None:
+            self._stream.flush()
+        elif not self._stream.is_idle:
+            self._connect()  # During the pause after a failure, the router's next check comes here again.
+
+    def send(self, message: bytes, batches: list[Batch]) -> None:
+        for batch in batches:
+            if batch.request_id:
+                self._driver.sent.setdefault(batch.request_id, batch)
+        if self._call is not None:
+            self._call.stream.send(message)
+
+    def probe(self, seconds: float) -> None:
+        if self._connection is not None and self._stream.is_open:
+            self._connection.ping()
+            self._expect_progress(self._connection, seconds)
+
+    def reopen(self) -> None:
+        if self._connection is not None:
+            self._driver.call_later(0, partial(self._lose, self._connection, "the stream was closed"))
+
+    def close(self, reason: str) -> None:
+        self.disconnect()
+        self._driver.links.discard(self)
+        self._stream.ended()
+        self._driver.call_later(0, partial(self._stream.failed, Unavailable(reason)))
+
+    def disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = self._call = None
+
+    def _connect(self) -> None:
+        if self._connection is None and self in self._driver.links and real_time() >= self._retry_at:
+            address = self._stream.address
+            connector = self._driver.nodes.at(address).connector
+            connection = PolledConnection(connector, address, self._driver.poller, self._advance)
+            self._connection = connection
+            self._advance()
+            self._expect_progress(connection, CONNECT_SECONDS)
+
+    def _reconnect(self, retry_at: float) -> None:
+        if retry_at == self._retry_at:  # Otherwise a later failure has set a timer of its own.
+            self._connect()
+
+    def _expect_progress(self, connection: PolledConnection, seconds: float) -> None:
+        """Limits each step instead of their sum, because a connection advances only during calls."""
+        self._driver.call_later(seconds, partial(self._check_progress, connection, connection.steps))
+
+    def _check_progress(self, connection: PolledConnection, steps: int) -> None:
+        if connection is not self._connection:
+            return
+        if self._stream.is_open:
+            if connection.steps == steps:
+                self._lose(connection, "the peer did not respond to a PING")
+        elif connection.steps == steps:
+            self._end(ConnectFailed.late(self._stream.address, CONNECT_SECONDS))
+        else:
+            self._expect_progress(connection, CONNECT_SECONDS)
+
+    def _advance(self) -> None:
+        connection = self._connection
+        if connection is None:
+            return
+        try:
+            connection.advance()
+            if self._call is None and connection.http2.is_ready:
+                head = self._driver.nodes.at(self._stream.address).exchange_head()
+                self._call = PolledCall(connection, head)
+            if self._call is not None:
+                self._deliver(self._call)
+        except (ConnectionError, DecodeError) as error:
+            self._lose(connection, str(error))
+
+    def _deliver(self, call: PolledCall) -> None:
+        stream = self._stream
+        if call.is_accepted and not stream.is_open:
+            self._open(call.clock_ms)
+        if call.messages:
+            messages, call.messages = call.messages, []
+            self._driver.nodes.last_responder = stream.address
+            for message in messages:
+                stream.receive(message)
+        if call.is_ended:
+            self._end(call.failure)
+        elif call.is_unblocked:
+            call.is_unblocked = False
+            stream.wake()
+
+    def _open(self, clock_ms: int) -> None:
+        stubs = self._driver.nodes.at(self._stream.address)
+        stubs.connect_error, stubs.has_clock = "", clock_ms > 0
+        clock = ClockEstimate(real_time)
+        clock.observe(clock_ms)
+        self._stream.opened(clock if clock_ms else None)
+
+    def _lose(self, connection: PolledConnection, reason: str) -> None:
+        if connection is not self._connection:
+            return
+        if self._call is None:
+            self._end(ConnectFailed(f"failed to connect to {self._stream.address}: {reason}"))
+        else:
+            connection.http2.lost(reason)
+            self._end(self._call.failure)
+
+    def _end(self, failure: CallFailed | None) -> None:
+        stream = self._stream
+        self.disconnect()
+        self._driver.nodes.expire_topology()
+        if stream.ended():
+            self._backoff.reset()
+            if stream.is_idle and stream.is_usable:
+                return  # Nodes close idle connections, whose PINGs nobody answers between calls.
+        error, maybe_executed = stream_error(stream.address, failure)
+        if isinstance(failure, ConnectFailed):
+            self._driver.nodes.at(stream.address).connect_error = error.message
+        self._retry_at = real_time() + FIRST_PAUSE_SECONDS
+        pause = FIRST_PAUSE_SECONDS + self._backoff.next()
+        self._driver.call_later(pause, partial(self._reconnect, self._retry_at))
+        stream.failed(error, maybe_executed=maybe_executed)

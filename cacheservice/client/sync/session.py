@@ -1,0 +1,294 @@
+"""Shares one Router and its connections among threads, without a thread of its own.
+
+The first caller becomes the leader: it sends and receives for all, until its own call is done. Then it wakes
+a follower to take over (Schmidt et al., "Leader/Followers", PLoP 2000).
+
+An exception such as KeyboardInterrupt can end the leader at any point. Unless the leader was only waiting,
+the next one discards the router and its connections. It starts the unfinished calls again, and writes that
+were sent keep their request ids.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from cacheservice.client.batching.abandoned import AbandonedWrites
+from cacheservice.client.batching.batch import Batch
+from cacheservice.client.batching.router import CHECK_SECONDS, Router
+from cacheservice.client.sync.driver import BlockingDriver, Result
+from cacheservice.client.sync.nodes import BlockingNodes
+from cacheservice.errors import CacheServiceError, OutcomeUnknown
+from cacheservice.greenlets import refuse_eventlet
+from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
+
+_LEADER: Final = 0
+_MAX_CATCH_UP_POLLS: Final = 8
+_STUCK_SECONDS: Final = 1.0
+"""Time beyond the timeout after which followers give up a leader that makes no progress."""
+
+
+class Call:
+    """A function of the router and `arguments`, which the leader calls. It returns a future or a value.
+
+    If its thread is interrupted, the call is cancelled; unless it `is_shielded`, and can then be run again.
+    """
+
+    def __init__(
+        self, start: Callable[..., Any], arguments: tuple[Any, ...] = (), is_shielded: bool = False
+    ) -> None:
+        self.start = start
+        self.arguments = arguments
+        self.is_shielded = is_shielded
+        self.began = real_time()
+        self.traceparent = ""
+        self.thread = 0
+        self.session: Session | None = None
+        self.router: Router | None = None
+        """The router on which the call was started."""
+        self.future = Result()
+        self.is_cancelled = False
+        self.gate: Any = None
+        """The lock that the call's thread waits for while it is a follower."""
+
+    def wake(self, _: object = None) -> None:
+        if self.gate is not None:
+            try:  # noqa: SIM105
+                self.gate.release()
+            except RuntimeError:
+                pass  # It has been woken already.
+
+
+class Session:
+    """Runs the calls of any threads or greenlets. It connects at the first one."""
+
+    def __init__(
+        self, nodes: BlockingNodes, new_router: Callable[[BlockingDriver], Router], timeout: float
+    ) -> None:
+        self.is_retired = False
+        """Whether all calls fail: in a forked child, and after a leader got stuck."""
+        self._nodes = nodes
+        self._new_router = new_router
+        self._timeout = timeout
+        self._calls: dict[Call, None] = {}
+        """The calls whose threads are inside `run`, oldest first."""
+        self._queue: deque[Call] = deque()
+        self._leader: dict[int, Call] = {}
+        """A lock that names its holder. Taking and releasing it are single steps, and can be repeated."""
+        self._sent: dict[int, Batch] = {}
+        """The writes that were sent and have no known outcome, by request id. They outlive a router."""
+        self._driver = BlockingDriver(nodes, self._sent)
+        self._router = new_router(self._driver)
+        self._is_intact = False
+        """Whether the router may be used. It is false while the leader changes it."""
+        self._is_polling = False
+        self._is_closing = False
+        self._polled_at = 0.0
+        self._wakeup: list[Any] = []
+        """The two ends of a socket pair, by which followers end the leader's wait."""
+
+    def run(self, call: Call) -> None:
+        """Returns when the call's future is done."""
+        call.thread = threading.get_ident()
+        leader = self._leader.get(_LEADER)
+        if leader is not None and leader.thread == call.thread:
+            self._run_nested(call)
+            return
+        try:
+            call.session = self
+            self._calls[call] = None
+            self._queue.append(call)
+            self._wait(call)
+            self._leave(call)
+        except BaseException:
+            if not call.is_shielded:
+                call.is_cancelled = True
+                call.future.cancel()
+            self._leave(call)
+            raise
+
+    def pause(self, seconds: float) -> None:
+        """Sleeps, while the connections are served."""
+        self.run(Call(self._start_timer, (seconds,)))
+
+    def _start_timer(self, router: Router, seconds: float) -> Result:
+        timer = Result()
+        router.driver.call_later(seconds, partial(timer.set_result, None))
+        return timer
+
+    def copy_abandoned(self, target: AbandonedWrites) -> None:
+        """Adds the writes that were given up, and may still be executed. Any thread may call this."""
+        target.update(self._router.abandoned)
+        for batch in list(self._sent.values()):
+            if any(future.cancelled() for future in batch.receiver.awaited()):
+                target.add_batch(batch, batch.deadline)
+
+    def close(self) -> None:
+        """Waits for the calls of other threads. The connections are closed once no call is in flight."""
+        thread = threading.get_ident()
+        calls = list(self._calls)
+        deadline = real_time() + self._timeout
+        self._is_closing = True
+        if all(call.thread != thread for call in calls):
+            while any(call in self._calls for call in calls) and real_time() < deadline:
+                time.sleep(0.001)
+            if self._wakeup:
+                self._is_closing = True
+                self.run(Call(id))
+
+    def retire(self) -> None:
+        """Closes the sockets for good. No other thread may be inside `run`, as in a forked child."""
+        self.is_retired = True
+        self._disconnect()
+
+    def _run_nested(self, call: Call) -> None:
+        """Runs the call of a signal handler or finalizer that has interrupted the leader."""
+        nested = Session(self._nodes, self._new_router, self._timeout)
+        self.copy_abandoned(nested._router.abandoned)
+        try:
+            nested.run(call)
+        finally:
+            nested._disconnect()
+
+    def _wait(self, call: Call) -> None:
+        polled_at, stuck_seconds = 0.0, 0.0
+        while not call.future.is_done:
+            if self.is_retired:
+                reason = "the process was forked, or the thread that held the connections has stopped"
+                raise OutcomeUnknown(f"{reason}; the call may have been executed")
+            if self._leader.setdefault(_LEADER, call) is call:
+                self._lead(call)
+            elif call.gate is None:
+                gate = threading.Lock()
+                gate.acquire()
+                call.gate = gate
+                self._end_poll()
+            elif not call.gate.acquire(True, CHECK_SECONDS):
+                stuck_seconds = stuck_seconds + CHECK_SECONDS if self._polled_at == polled_at else 0.0
+                polled_at = self._polled_at
+                self.is_retired |= stuck_seconds > self._timeout + _STUCK_SECONDS
+
+    def _end_poll(self) -> None:
+        if self._is_polling:
+            self._is_polling = False
+            with suppress(BlockingIOError, IndexError):
+                self._wakeup[1].send(b"!")
+
+    def _leave(self, call: Call) -> None:
+        self._calls.pop(call, None)
+        if self._leader.get(_LEADER) is call:
+            self._is_polling = False
+            self._leader.clear()
+        if self._calls and not self._leader:
+            for other in list(self._calls):
+                if not other.future.is_done:
+                    other.wake()
+                    break
+
+    def _lead(self, call: Call) -> None:
+        idle_seconds = real_time() - self._polled_at
+        was_intact, self._is_intact = self._is_intact, False
+        if not was_intact or idle_seconds > KEEPALIVE_SECONDS:
+            self._reset()
+        elif idle_seconds > CHECK_SECONDS:
+            # Nodes may have closed connections in the meantime.
+            for _ in range(_MAX_CATCH_UP_POLLS):
+                if not self._poll(0.0):
+                    break
+        placement = self._nodes.placement
+        if placement is not None and placement is not self._router.placement:
+            self._router.place(placement)
+        while not self.is_retired:
+            while self._queue:
+                self._start(self._queue.popleft())
+            self._driver.flush()
+            if call.future.is_done:
+                break
+            self._poll(self._driver.seconds_to_timer(CHECK_SECONDS))
+        if self._sent:
+            self._forget_settled()
+        if self.is_retired or (self._is_closing and len(self._calls) == 1):
+            self._disconnect()
+        else:
+            self._is_intact = True
+
+    def _start(self, call: Call) -> None:
+        router = self._router
+        if call.router is router or call.future.is_done or call.future.is_sent:
+            return
+        if call.traceparent and not router.is_traced:
+            router.trace()
+        try:
+            started = call.start(router, *call.arguments)
+        except CacheServiceError as error:
+            call.future.set_exception(error)
+            started = None
+        if isinstance(started, Result):
+            started.traceparent = call.traceparent
+            started.add_done_callback(call.wake)
+            call.future, call.router = started, router
+            if call.is_cancelled:
+                started.cancel()
+        else:
+            call.future.set_result(started)
+            call.wake()
+
+    def _poll(self, seconds: float) -> bool:
+        """Waits for the sockets, and serves them and the timers. Returns whether a socket was ready."""
+        self._is_intact = self._is_polling = True
+        ready = self._driver.poller.wait(0.0 if self._queue else seconds)
+        self._is_intact = self._is_polling = False
+        self._polled_at = real_time()
+        for advance in ready:
+            advance()
+        self._driver.run_timers(self._polled_at)
+        return bool(ready)
+
+    def _forget_settled(self) -> None:
+        for request_id, batch in list(self._sent.items()):
+            futures: Any = batch.receiver.awaited()
+            is_expired = batch.deadline <= self._polled_at
+            future: Result
+            for future in futures:
+                if not future.is_done or (future.cancelled() and not is_expired):
+                    break
+            else:
+                del self._sent[request_id]
+
+    def _reset(self) -> None:
+        """Replaces the router and its connections. If this is interrupted, the next leader repeats it."""
+        refuse_eventlet()
+        self._driver.close()
+        self._driver = BlockingDriver(self._nodes, self._sent)
+        if not self._wakeup:
+            self._wakeup = list(socket.socketpair())
+        for end in self._wakeup:
+            end.setblocking(False)
+        self._driver.poller.watch(self._wakeup[0].fileno(), select.POLLIN, self._clear_wakeup)
+        router = self._new_router(self._driver)
+        self._polled_at = real_time()
+        for batch in list(self._sent.values()):
+            futures: Any = batch.receiver.awaited()
+            for future in futures:
+                future.is_sent = True
+        router.take_over(self._router.abandoned, list(self._sent.values()))
+        self._router = router
+        self._queue.extend(list(self._calls))
+
+    def _clear_wakeup(self) -> None:
+        with suppress(BlockingIOError, IndexError):
+            self._wakeup[0].recv(4_096)
+
+    def _disconnect(self) -> None:
+        self._is_intact = self._is_closing = False
+        self._driver.close()
+        ends, self._wakeup = self._wakeup, []
+        for end in ends:
+            end.close()

@@ -1,0 +1,246 @@
+"""A SyncClient works in its callers' threads, where exceptions and nested calls can come at any line."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import cacheservice
+from cacheservice import JsonCodec, SyncClient
+from cacheservice.testing import ProcessCluster
+from cacheservice.testing.processes import DEADLINE_SECONDS
+from tests.e2e.test_sync_client import run
+
+KEYS = [f"lone:{number}" for number in range(50)]
+TIMEOUT = 30
+
+
+@pytest.fixture
+def cache(shared_cluster: ProcessCluster) -> Iterator[SyncClient]:
+    with SyncClient(shared_cluster.addresses, timeout=TIMEOUT) as client:
+        client.set_many({key: key.encode() for key in KEYS}, ttl=600)
+        yield client
+
+
+def test_it_reads_what_others_read(cache: SyncClient) -> None:
+    assert cache.get_many([*KEYS, "lone:missing"]) == {key: key.encode() for key in KEYS}
+    assert cache.get("lone:missing") is None
+    assert cache.get("lone:missing", b"default") == b"default"
+    large = os.urandom(3_000_000)
+    for value in (b"", b"new", large):
+        cache.set("lone:changed", value)
+        assert cache.get("lone:changed") == value
+        assert cache.get_many(["lone:changed", KEYS[0]]) == {"lone:changed": value, KEYS[0]: KEYS[0].encode()}
+    cache.delete("lone:changed")
+    assert cache.get("lone:changed") is None
+
+
+def test_values_that_cannot_be_decoded_are_missing(cache: SyncClient) -> None:
+    with SyncClient(cache.target, timeout=10, codec=JsonCodec()) as other:
+        other.set("lone:json", {"a": 1})
+        assert other.get("lone:json") == {"a": 1}
+        assert other.get(KEYS[0], "default") == "default"
+        assert other.get_many([KEYS[0], "lone:json"]) == {"lone:json": {"a": 1}}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"read_preference": "nearest"},
+        {"hedged_reads": True},
+        {"routing": "proxy"},
+    ],
+    ids=lambda options: next(iter(options)),
+)
+def test_options_need_no_background_thread(shared_cluster: ProcessCluster, options: dict[str, Any]) -> None:
+    with SyncClient(shared_cluster.addresses, timeout=10, **options) as cache:
+        for _ in range(30):
+            assert cache.get("lone:missing") is None
+        assert cache._background is None
+
+
+def test_threads_get_their_own_responses(cache: SyncClient) -> None:
+    def read(number: int) -> None:
+        for turn in range(200):
+            key = KEYS[(number + turn) % len(KEYS)]
+            assert cache.get(key) == key.encode()
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(read, range(16)))
+
+
+def test_nodes_that_die_or_hang_fail_no_read(impatient_cluster: ProcessCluster) -> None:
+    with SyncClient(impatient_cluster.addresses, timeout=6) as cache:
+        cache.set_many({key: key.encode() for key in KEYS}, ttl=600)
+        assert len(cache.get_many(KEYS)) == len(KEYS)
+        impatient_cluster.nodes[1].pause()
+        assert len(cache.get_many(KEYS)) == len(KEYS)
+        impatient_cluster.nodes[1].kill()
+        for _ in range(30):
+            assert len(cache.get_many(KEYS)) == len(KEYS)
+
+
+class Alarm(Exception):
+    pass
+
+
+# An exception can come between the creation of a socket or coroutine and its first use.
+interrupts = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore:coroutine .* was never awaited")
+
+
+@interrupts
+def test_an_exception_out_of_a_signal_handler_leaves_no_response_behind(cache: SyncClient) -> None:
+    """The next read would take the answer to this one for its own."""
+
+    before = signal.signal(signal.SIGALRM, ring)
+    interrupted = 0
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    # Python drops exceptions in finalizers and callbacks of the collector.
+    gc.disable()
+    try:
+        for turn in range(30):
+            assert len(cache.get_many(KEYS)) == len(KEYS)
+            key = KEYS[turn % len(KEYS)]
+            try:
+                signal.setitimer(signal.ITIMER_REAL, 0.000_1 + turn % 20 * 0.000_05)
+                while time.monotonic() < deadline:
+                    assert cache.get(key) == key.encode()
+            except Alarm:
+                interrupted += 1
+            assert cache.get(KEYS[0]) == KEYS[0].encode()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+        gc.enable()
+    gc.collect()
+    assert interrupted == 30
+
+
+PACKAGE = str(Path(cacheservice.__file__).parent)
+
+
+def at_each_line(
+    work: Callable[[], object], interrupt: Callable[[], object], step: int = 1
+) -> Iterator[None]:
+    """Repeats `work`, and calls `interrupt` before another of our lines each time. Yields after each run."""
+    left = 0
+
+    def trace(frame: FrameType, event: str, _: object) -> Callable[..., Any] | None:
+        nonlocal left
+        if not frame.f_code.co_filename.startswith(PACKAGE) or frame.f_code.co_name == "<genexpr>":
+            return None
+        left -= event == "line"
+        if left == 0:
+            sys.settrace(None)
+            interrupt()
+        return trace
+
+    gc.disable()
+    try:
+        for left in count(1, step):
+            sys.settrace(trace)
+            with suppress(Alarm):
+                work()
+            sys.settrace(None)
+            yield
+            if left > 0:
+                return
+    finally:
+        sys.settrace(None)
+        gc.enable()
+
+
+def ring(*_: object) -> None:
+    raise Alarm
+
+
+@interrupts
+def test_an_interrupted_leader_neither_fails_nor_repeats_the_writes_of_others(cache: SyncClient) -> None:
+    is_over = threading.Event()
+
+    def follow(key: str) -> None:
+        cache.delete(key)
+        for expected in count(1):
+            assert cache.incr(key) == expected
+            if is_over.is_set():
+                return
+
+    def lead() -> None:
+        for _ in range(5):
+            for _ in at_each_line(lambda: cache.get("{lone}:missing"), ring, step=13):
+                assert cache.get("{lone}:missing") is None
+
+    with ThreadPoolExecutor(3) as pool:
+        followers = [pool.submit(follow, f"{{lone}}:{number}") for number in range(2)]
+        leader = pool.submit(lead)
+        leader.add_done_callback(lambda _: is_over.set())
+        for thread in (leader, *followers):
+            thread.result()
+    gc.collect()
+
+
+@interrupts
+def test_an_interrupted_write_does_not_follow_a_later_one(cache: SyncClient) -> None:
+    for _ in at_each_line(lambda: cache.set("lone:order", b"abandoned"), ring, step=7):
+        cache.set("lone:order", b"later")
+        assert cache.get("lone:order") == b"later"
+    gc.collect()
+
+
+def fork() -> None:
+    if not (child := os.fork()):
+        os._exit(0)
+    os.waitpid(child, 0)
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+@pytest.mark.parametrize("nested", ["get", "close", "fork"])
+def test_a_signal_handler_may_use_the_client_amid_a_call(cache: SyncClient, nested: str) -> None:
+    def get() -> None:
+        assert cache.get(KEYS[0]) == KEYS[0].encode()
+
+    interrupt = {"get": get, "close": cache.close, "fork": fork}[nested]
+    totals: list[int] = []
+    cache.delete("lone:count")
+    for _ in at_each_line(lambda: totals.append(cache.incr("lone:count")), interrupt, step=7):
+        get()
+    assert totals == list(range(1, len(totals) + 1))
+
+
+NO_THREAD_IS_LEFT = """
+import sys, threading
+from cacheservice import SyncClient
+
+cache = SyncClient(sys.argv[1].replace("127.0.0.1", "localhost"), timeout=30)
+for call in (
+    lambda: cache.set("alone:a", b"1", ttl=60),
+    lambda: cache.set("alone:large", bytes(2_000_000), ttl=1),
+    lambda: cache.incr("alone:a"),
+    lambda: cache.hash("alone:hash").set({"a": b"1"}, ttl=60),
+    lambda: cache.publish("alone", b"1"),
+    lambda: list(cache.scan("alone:")),
+    lambda: cache.invalidate_prefix("alone:"),
+    lambda: cache.get_or_load("alone:a", lambda _: b"miss", ttl=60),
+    lambda: cache.get_or_load("alone:a", lambda _: b"hit", ttl=60),
+):
+    call()
+    print(threading.active_count(), end="")
+"""
+
+
+def test_no_thread_is_left_after_a_call(shared_cluster: ProcessCluster) -> None:
+    ended = run(NO_THREAD_IS_LEFT, *shared_cluster.addresses)
+    assert (ended.stdout, ended.stderr) == ("1" * 9, "")
