@@ -163,6 +163,8 @@ async def rounds_of_node(folder: Path, size: int) -> AsyncGenerator[Round]:
                 async with watched(*load) as saving:
                     admin = client.nodes.at(node.address).admin
                     written = await admin.Snapshot(SnapshotRequest(), timeout=600)
+                # A restore would leave out the keys that were written during the measured snapshot.
+                await admin.Snapshot(SnapshotRequest(), timeout=600)
             node.kill()
             node.log.unlink()
             began = time.perf_counter()

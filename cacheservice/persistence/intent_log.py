@@ -97,7 +97,7 @@ class OutdatedEntries:
         """The keys that were left out because their last change had not reached the journal."""
         found, number = _read(folder), 0 if snapshot is None else number_of(snapshot)
         is_open = found is not None and found.data[_BOOT] != _CLOSED
-        is_allowed = config.restore_after_crash or folder.is_new
+        is_allowed = config.restore_after_crash or (folder.is_new and found is None)
         if (found is None or found.since != number) and snapshot and folder.is_from_elsewhere(snapshot):
             doubt, is_allowed = "is not that of this backup", True
         elif found is None:
@@ -111,7 +111,10 @@ class OutdatedEntries:
         is_final = folder.manifest.content.is_final
         self.doubt = "" if is_allowed or is_final else doubt
         """Why all entries without `journal = "write"` count as outdated; "" if they do not."""
-        self.continues_log = not doubt and (is_open or not is_final)
+        has_changes = found is not None and not (
+            found.snapshot.current.is_empty and found.journal.current.is_empty
+        )
+        self.continues_log = not doubt and (is_open or has_changes or not is_final)
         if found is None or not self.continues_log:
             size = min(max(config.max_memory // MEMORY_PER_BYTE // MIN_BYTES, 1) * MIN_BYTES, MAX_BYTES)
             data = bytearray(_FIRST_LINE.ljust(size, b"\0"))

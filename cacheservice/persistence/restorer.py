@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
@@ -279,6 +279,9 @@ class Restorer:
             has_gap=has_gap,
             wait_ms=self._wait_seconds * 1_000,
         )
+        if manifest.is_final:  # The first vote clears it too, but writes do not wait for a slow disk.
+            with suppress(OSError):
+                await in_thread(folder.manifest.update, is_final=False)
         return is_restored
 
     async def _open_intent_log(self, shard: Shard, path: Path) -> None:

@@ -17,7 +17,7 @@ from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
 from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import VoteStorage
-from cacheservice.node.cluster.configuration import Vote
+from cacheservice.node.cluster.configuration import Configuration, Vote
 from cacheservice.node.node import Node
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.shard import Shard
@@ -90,6 +90,21 @@ class SnapshotStats:
     journal: JournalStats = field(default_factory=JournalStats)
 
 
+class ClusterStop:
+    """Tells whether a snapshot that begins now stays final, that is, follows the cluster's last write."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._stopping = node.ownership.configuration
+        self.is_final = not node.ring.members
+        self.observe(node.agreement.vote.accepted)
+
+    def observe(self, configuration: Configuration) -> bool:
+        """Updates and returns `is_final`. Stopping nodes may still vote, but a new member may take writes."""
+        self.is_final &= not self._node.ring.members and self._stopping.keeps_members_of(configuration)
+        return self.is_final
+
+
 class Snapshots:
     """A node's persistence: restores at startup, and writes snapshots and journals. Idle without data_dir."""
 
@@ -112,6 +127,7 @@ class Snapshots:
         """True from the end of the initial restore until the final snapshot."""
         self._voting = ThreadPoolExecutor(1, "votes")
         self._is_vote_saved = True
+        self._stop: ClusterStop | None = None
         self._handoff = 0
         """The id (`Configuration.handoff`) of the last rebalancing that this node has seen completed."""
         self._after_handoff: asyncio.TimerHandle | None = None
@@ -256,7 +272,9 @@ class Snapshots:
             try:
                 # Calls that have queued up behind a slow disk share one write.
                 if latest != manifest.content.vote or not self._is_vote_saved:
-                    manifest.update(vote=latest, is_final=False)
+                    # The vote is read first, because `save` replaces it last.
+                    vote, stays_final = latest, self._stop is not None and self._stop.is_final
+                    manifest.update(vote=vote, **({} if stays_final else {"is_final": False}))
                 self._is_vote_saved = True
             except OSError as error:
                 if self._is_vote_saved:
@@ -266,6 +284,8 @@ class Snapshots:
 
         def save(vote: Vote) -> asyncio.Future[bool]:
             nonlocal latest
+            if self._stop is not None:
+                self._stop.observe(vote.accepted)
             latest = encode(vote)
             return asyncio.shield(asyncio.wrap_future(self._voting.submit(write)))
 
@@ -321,15 +341,13 @@ class Snapshots:
             async with asyncio.timeout_at(until):
                 # A snapshot in progress lacks the latest writes.
                 await self._cancel_write()
-                written, term, are_all_stopping = (
-                    self.stats.written,
-                    node.ownership.term,
-                    not node.ring.members,
-                )
+                written, manifest = self.stats.written, self._folder.manifest
+                stop = self._stop = ClusterStop(node)
                 await self._write_or_log(node)
-                if are_all_stopping and self.stats.written > written and term == node.ownership.term:
+                if self.stats.written > written and stop.observe(node.ownership.configuration):
                     with suppress(OSError):
-                        await in_thread(self._folder.manifest.update, is_final=True)
+                        # In the thread of the votes, so that it cannot overtake one that clears the flag.
+                        await asyncio.wrap_future(self._voting.submit(manifest.update, is_final=True))
         except TimeoutError:
             _log.error("there was no time for a final snapshot; the previous one is kept")
             # If the volume hangs, the cancellation never completes.

@@ -32,7 +32,7 @@ from cacheservice.persistence.recovery import (
     Stage,
     restore,
 )
-from cacheservice.persistence.snapshot import AFTER_HANDOFF_SECONDS, capture
+from cacheservice.persistence.snapshot import AFTER_HANDOFF_SECONDS, ClusterStop, capture
 from cacheservice.server.config import Settings
 from cacheservice.store import Dictionary
 
@@ -82,6 +82,7 @@ class Disks:
         self.journals: dict[str, list[SavedJournal]] = {}
         """Those that continue the snapshot."""
         self.votes: dict[str, VoteStorage] = {}
+        self._stops: dict[str, ClusterStop] = {}
         self._final: set[str] = set()
         self._gaps: dict[str, object] = {}
         """By node: stands for the last time that its journal lacked changes, until a later snapshot."""
@@ -96,7 +97,8 @@ class Disks:
         async def save(vote: Vote) -> bool:
             if node_id in self.votes:
                 self.votes[node_id] = replace(self.votes[node_id], vote=vote)
-            self._final.discard(node_id)
+            if node_id not in self._stops or not self._stops[node_id].observe(vote.accepted):
+                self._final.discard(node_id)
             await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
             return True
 
@@ -126,7 +128,7 @@ class Disks:
                     await self.write(node, clock)
 
     async def write(self, node: Node, clock: Clock) -> None:
-        term, are_all_stopping = node.ownership.term, not node.ring.members
+        stop = self._stops[node.node_id] = ClusterStop(node)
         taken, version = SnapshotTime.of(clock), node.shard.next_version()
         journals = self.journals.get(node.node_id, [])
         if node.shard.journal is not None:
@@ -143,7 +145,7 @@ class Disks:
         del journals[: max(0, begun - 1)]
         if self._gaps.get(node.node_id) is gap and not node.agreement.has_journal_gap:
             self._gaps.pop(node.node_id, None)
-        if are_all_stopping and term == node.ownership.term:
+        if stop.observe(node.ownership.configuration):
             self._final.add(node.node_id)
 
     async def _keep_journal(self, node: Node) -> None:
@@ -170,6 +172,7 @@ class Disks:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
         node_id, taken = node.node_id, self._base_time(node.node_id)
         self.late.pop(node_id, None)
+        self._stops.pop(node_id, None)
         if node_id not in self.votes:
             return "starts without a disk"
         recovery = Recovery(node, clock, members)
@@ -184,6 +187,7 @@ class Disks:
         if snapshot := self.snapshots.get(node_id):
             restored = FINAL if node_id in self._final else snapshot.version
         await recovery.finish(restored, has_gap=node_id in self._gaps, wait_ms=WAIT_SECONDS * 1_000)
+        self._final.discard(node_id)
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node_id, node.shard.namespaces)
             self.journals.setdefault(node_id, []).append(SavedJournal(SnapshotTime.of(clock)))

@@ -12,12 +12,14 @@ from typing import Any
 
 import pytest
 
+from cacheservice.node.cluster.configuration import Configuration, Seat, Vote
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.shard.intents import ChangeSet, UnsavedChanges
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence import intent_log, snapshot
+from cacheservice.ring import Ring
 from tests.resource_limits import limited
 from tests.unit.persistence.lives import KEYS, Life, life
 
@@ -106,6 +108,55 @@ async def test_a_closed_log_outlasts_a_reboot(data: Path, monkeypatch: pytest.Mo
         await node.set("first")
     monkeypatch.setattr(intent_log, "uptime", lambda: ("next boot", 0))
     assert await restored(data, "none") == KEYS[1:]
+
+
+async def stop_all(node: Life) -> None:
+    await save_keys(node)
+    node.node.peers.view = ClusterView(Ring([]), active=frozenset({"n1"}))
+    await node.snapshots.write_final(node.node, 0)
+
+
+@pytest.mark.parametrize(("joining", "expected"), [({}, KEYS), ({"n2": Seat(2, 2, 7)}, [])])
+async def test_a_vote_keeps_a_stop_orderly_unless_a_node_joins(
+    data: Path, joining: dict[str, Seat], expected: list[str]
+) -> None:
+    async with life(data, journal="none") as node:
+        storage = node.snapshots.vote_storage(lambda vote: repr(vote).encode(), lambda _: Vote())
+        assert storage is not None
+        await stop_all(node)
+        seats = {**node.node.ownership.configuration.seats, **joining}
+        assert await storage.save(Vote(7, Configuration(7, seats=seats)))
+    (data / "n1" / "intents").unlink()
+    assert await restored(data, "none") == expected
+
+
+async def test_an_invalidation_after_the_final_snapshot_counts(data: Path) -> None:
+    async with life(data, journal="none") as node:
+        await stop_all(node)
+        CHANGES["invalidated"](node.node.shard)
+    assert await restored(data, "none") == KEYS[1:]
+
+
+async def test_an_orderly_stop_does_not_cover_the_next_power_cut(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with life(data, journal="none") as node:
+        await stop_all(node)
+    async with killed(data, "none") as node:
+        await node.set("first")
+    monkeypatch.setattr(intent_log, "uptime", lambda: ("next boot", 0))
+    assert await restored(data, "none") == []
+
+
+async def test_a_folder_renamed_after_a_power_cut_is_no_backup(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with killed(data, "none") as node:
+        await save_keys(node)
+        await node.set("first")
+    (data / "n1").rename(data / "n2")
+    monkeypatch.setattr(intent_log, "uptime", lambda: ("next boot", 0))
+    assert await restored(data, "none", node_id="n2") == []
 
 
 async def test_the_log_does_not_cover_an_earlier_snapshot(data: Path) -> None:
