@@ -26,6 +26,7 @@ from cacheservice.node.operations import (
     Result,
     Set,
     ValueJoin,
+    Write,
     keys_of,
 )
 from cacheservice.node.primary import Primary
@@ -74,7 +75,12 @@ class Coordinator:
 
     def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]:
         """Routes a client's operations, then reads the values that their results refer to (`ValueJoin`)."""
-        results = self.route(operations, timeout_ms)
+        attempt_ms = 0
+        for each in operations:
+            if isinstance(each, Write) and each.timeout_ms > attempt_ms:
+                attempt_ms = each.timeout_ms
+        term = self._router.term_of_attempt(timeout_ms, attempt_ms)
+        results = self.route(operations, timeout_ms, MAX_HOPS, term)
         joins = [
             (row, operation.join)
             for row, operation in enumerate(operations)
@@ -90,14 +96,17 @@ class Coordinator:
         operations: Sequence[Operation],
         timeout_ms: int,
         hops_left: int = MAX_HOPS,
+        term: int = 0,
     ) -> MaybeDeferred[list[Result]]:
         """Routes each operation to an owner of its key, and returns the results in order.
 
         Operations on one key are applied in order, except for reads with `nearest`. A forwarded request
-        brings its own `hops_left`.
+        brings its own `hops_left`. `RequestBudget` describes `term`.
         """
-        budget = self._router.new_budget(timeout_ms, hops_left)
+        budget = self._router.new_budget(timeout_ms, hops_left, term)
         date_retries(operations, budget.deadline)
+        if self._ownership.has_new_holders_since(term):
+            return self.spawn(self._forwarder.execute_within(budget, operations))
         if self._ownership.may_serve(keys_of(operations)):
             return self._primary.apply(budget, operations)
         if len(operations) == 1 and hops_left == MAX_HOPS:
@@ -142,13 +151,17 @@ class Coordinator:
         )
 
     def set_many(
-        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int] = ()
+        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int] = (), attempt_ms: int = 0
     ) -> MaybeDeferred[Writes]:
-        """Writes the rows like unconditional `Set` operations, but without an object per key."""
-        writes = self._primary.set_many(rows, timeout_ms, request_ids)
-        return (
-            self.spawn(self._forwarder.set_many(rows, timeout_ms, request_ids)) if writes is None else writes
-        )
+        """Writes the rows like unconditional `Set` operations, but without an object per key.
+
+        `attempt_ms` is their `Write.timeout_ms`.
+        """
+        term = self._router.term_of_attempt(timeout_ms, attempt_ms)
+        writes = self._primary.set_many(rows, timeout_ms, request_ids, term)
+        if writes is None:
+            return self.spawn(self._forwarder.set_many(rows, timeout_ms, request_ids, term))
+        return writes
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
         """Runs a request as a task, which stays in `tasks` until it ends."""
@@ -167,7 +180,9 @@ class Coordinator:
         set_retry_windows((operation,), attempt.sent_at + limit_ms)
         if attempt.waits is not None:
             attempt.waits.begin(OWNERS)
-        sent = self._transport.forward(node_id, (operation,), hops_left=MAX_HOPS - 1, timeout_ms=limit_ms)
+        sent = self._transport.forward(
+            node_id, (operation,), hops_left=MAX_HOPS - 1, timeout_ms=limit_ms, term=budget.term
+        )
         (sent if isinstance(sent, asyncio.Future) else asyncio.ensure_future(sent)).add_done_callback(
             partial(self._on_response, attempt)
         )

@@ -16,6 +16,7 @@ from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
     DeadlineExceeded,
+    NotReady,
     WrongOwner,
     format_key,
 )
@@ -177,6 +178,9 @@ class Forwarder:
             return [None] * len(operations)
         if self._clock.now_ms() >= budget.deadline:
             return [DeadlineExceeded("the owner did not answer in time")] * len(operations)
+        if self._ownership.has_new_holders_since(budget.term):
+            refusal = NotReady("keys have moved since this attempt was sent; send it again", resend="true")
+            return [refusal] * len(operations)
         if node_id == self._node_id:
             return await self._apply_locally(budget, operations)
         if not budget.hops_left:
@@ -217,6 +221,7 @@ class Forwarder:
             operations,
             hops_left=budget.hops_left - 1,
             alone=alone,
+            term=budget.term,
         )
         timeout_ms = self._router.attempt_timeout_ms(
             budget.deadline - self._clock.now_ms(),
@@ -285,10 +290,10 @@ class Forwarder:
         return reads.fit(self._shard.max_response_bytes)
 
     def set_many(
-        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int]
+        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int], term: int
     ) -> Coroutine[Any, Any, Writes]:
         """Writes the rows as columns, with one request per primary."""
-        return self._set_many(rows, self._router.new_budget(timeout_ms, MAX_HOPS), request_ids)
+        return self._set_many(rows, self._router.new_budget(timeout_ms, MAX_HOPS, term), request_ids)
 
     async def _set_many(
         self, rows: Sequence[Row], budget: RequestBudget, request_ids: Sequence[int]
@@ -301,13 +306,14 @@ class Forwarder:
             budget.record_unanswered(failure, expires_at)
 
         async def write_to(primary: str, positions: list[int]) -> list[int]:
-            if (timeout_ms := budget.deadline - self._clock.now_ms()) <= 0:
+            timeout_ms = budget.deadline - self._clock.now_ms()
+            if timeout_ms <= 0 or self._ownership.has_new_holders_since(budget.term):
                 return positions
             subset = [rows[position] for position in positions]
             if primary == self._node_id:
                 part = await resolve(self._primary.set_many(subset, timeout_ms))
             else:
-                write = partial(self._transport.write, primary, subset)
+                write = partial(self._transport.write, primary, subset, term=budget.term)
                 sent_bytes = sum([len(row[1]) for row in subset])
                 on_failure = partial(failed, positions)
                 part = await self._try_columns(

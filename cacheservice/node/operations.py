@@ -103,6 +103,8 @@ class Write(Record):
     """Identifies the write across its attempts, so that it is executed at most once; 0 for none."""
     retry_window_ms: int = 0
     """In a retry that may be a duplicate: milliseconds from the first attempt to this attempt's deadline."""
+    timeout_ms: int = 0
+    """Milliseconds from when the caller sent this attempt to its deadline; 0 if unknown."""
     first_sent_at: int | None = None
     """In a retry: when the first attempt was sent, or earlier, in milliseconds of this node's clock."""
 

@@ -193,17 +193,20 @@ class Primary:
         return error if read.outcome is GetOutcome.MISS or self._ownership.is_strict(key) else read
 
     def set_many(
-        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int] = ()
+        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int] = (), term: int = 0
     ) -> MaybeDeferred[Writes] | None:
         """Applies and commits unconditional writes, as columns.
 
         Returns None, and writes nothing, unless this node is the primary of all keys and accepts the writes.
+        `RequestBudget` describes `term`.
         """
         keys = [row[0] for row in rows]
         journal = self._shard.journal
         if not self._ownership.may_read_locally(keys) or self._ownership.refusal() is not None:
             return None
         if journal is not None and journal.refuses(keys):
+            return None
+        if self._ownership.has_new_holders_since(term):
             return None
         if self._shard.completions.may_be_overtaken(keys, request_ids):
             return None

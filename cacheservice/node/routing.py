@@ -62,9 +62,13 @@ class Router:
     def ring_changed(self, ring: Ring) -> None:
         self._same_zone = _nodes_in_zone_of(self.node_id, ring)
 
-    def new_budget(self, timeout_ms: int, hops_left: int) -> RequestBudget:
+    def new_budget(self, timeout_ms: int, hops_left: int, term: int = 0) -> RequestBudget:
         """Returns the deadline and hop limit of a request that starts now."""
-        return RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, hops_left)
+        return RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, hops_left, term)
+
+    def term_of_attempt(self, left_ms: int, timeout_ms: int) -> int:
+        """Returns `RequestBudget.term` for an attempt that has `left_ms` of its `Write.timeout_ms` left."""
+        return self._ownership.term_at(self._clock.now_ms() + left_ms - timeout_ms) if timeout_ms else 0
 
     def can_read_locally(self, keys: Collection[str], min_version: int = 0) -> bool:
         """Whether this node is in sync for all keys, as their primary or as a replica with an entry."""

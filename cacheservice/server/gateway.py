@@ -167,7 +167,12 @@ class Gateway:
         return then(reads, partial(_with_denied, denied)) if denied else reads
 
     def set_many(
-        self, caller: Caller, rows: list[Row], timeout_ms: int | None, request_ids: Sequence[int] = ()
+        self,
+        caller: Caller,
+        rows: list[Row],
+        timeout_ms: int | None,
+        request_ids: Sequence[int] = (),
+        attempt_ms: int = 0,
     ) -> MaybeDeferred[Writes]:
         """Writes rows of (key, value, ttl_ms, stale_ms) unconditionally, faster than `execute`."""
         timeout = self._admit(caller, timeout_ms)
@@ -176,7 +181,7 @@ class Gateway:
             denied = self._access.denied_keys(caller, [row[0] for row in rows], reads=False, writes=True)
         if denied:
             rows, request_ids = without_rows(rows, denied), without_rows(list(request_ids), denied)
-        writes = self._in_flight(caller, self._coordinator.set_many(rows, timeout, request_ids))
+        writes = self._in_flight(caller, self._coordinator.set_many(rows, timeout, request_ids, attempt_ms))
         return then(writes, partial(_with_denied, denied)) if denied else writes
 
     def scan(

@@ -2072,6 +2072,7 @@ class Attempt(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     RETRY_WINDOW_MS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """A random number that is the same in all attempts; 0 for none. Only its low 62 bits count."""
     retry_window_ms: _builtins.int
@@ -2079,15 +2080,21 @@ class Attempt(_message.Message):
     attempt to that deadline. A node whose records do not reach back so far, as after a restart, refuses with
     UNAVAILABLE, reason OUTCOME_UNKNOWN. With 0, such a node would execute the write again.
     """
+    timeout_ms: _builtins.int
+    """The milliseconds from sending this attempt to its deadline on the node's clock; 0 if unknown. If nodes have
+    joined, left or restarted since it was sent, the record of its retry may be lost. It is then refused with
+    UNAVAILABLE, reason NOT_READY and the metadata key "resend". Send it again at once, to any node.
+    """
     def __init__(
         self,
         *,
         request_id: _builtins.int = ...,
         retry_window_ms: _builtins.int = ...,
+        timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "retry_window_ms", b"retry_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "retry_window_ms", b"retry_window_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

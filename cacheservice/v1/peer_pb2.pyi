@@ -113,6 +113,8 @@ class PeerServiceExchangeRequest(_message.Message):
     term: _builtins.int
     """With `replicate`, `held`, `hand_over` and `hints`: the sender's term. A receiver in another term refuses the
     request with reason NOT_READY.
+    With `forward` and `owned`: the term in which the caller sent its writes; 0 if unknown. The receiver refuses them
+    if a later term has given keys new holders.
     """
     deadline_ms: _builtins.int
     """As in ExchangeRequest. Applies to `forward` and `owned`."""

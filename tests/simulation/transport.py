@@ -42,13 +42,14 @@ class DirectTransport:
         hops_left: int,
         timeout_ms: int,
         alone: bool = False,
+        term: int = 0,
     ) -> list[Result]:
         self._record("forward", node_id, operations)
         deadline = Deadline(timeout_ms)
         return await self._ask(
             node_id,
             timeout_ms,
-            lambda node: node.coordinator.route(operations, deadline.left_ms(), hops_left),
+            lambda node: node.coordinator.route(operations, deadline.left_ms(), hops_left, term),
         )
 
     async def read(
@@ -59,12 +60,14 @@ class DirectTransport:
             node_id, timeout_ms, lambda node: node.primary.get_many(list(keys), values_only=values_only)
         )
 
-    async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
+    async def write(
+        self, node_id: str, rows: Sequence[Row], *, timeout_ms: int, term: int = 0
+    ) -> Writes | None:
         self._record("write", node_id, rows)
         deadline = Deadline(timeout_ms)
 
         async def write(node: Node) -> Writes | None:
-            return await resolve(node.primary.set_many(rows, deadline.left_ms()))
+            return await resolve(node.primary.set_many(rows, deadline.left_ms(), (), term))
 
         return await self._call(node_id, timeout_ms, write)
 

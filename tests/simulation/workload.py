@@ -205,6 +205,7 @@ class Workload:
     ) -> tuple[Call, object]:
         """Retries with a request id, also after some responses. All attempts are one call in the history."""
         write.request_id, began = next(self._values), now()
+        write.timeout_ms = timeout_ms
         history = self.history[write.key]
         for attempt in range(MAX_ATTEMPTS):
             nodes = self._candidates(write.key)

@@ -68,7 +68,7 @@ def copy_of(operation: Operation) -> Operation:
     if not isinstance(operation, Write) or not operation.request_id:
         return operation
     fields = fields_of(operation)
-    later = ("request_id", "retry_window_ms", "first_sent_at", "is_pop")
+    later = ("request_id", "retry_window_ms", "timeout_ms", "first_sent_at", "is_pop")
     attributes = {name: fields.pop(name) for name in later if name in fields}
     copy = type(operation)(**fields)
     for name, value in (attributes | {"first_sent_at": None}).items():

@@ -144,7 +144,9 @@ class Batch(ABC):
         self.node = node
         self.holds_slot = True
         self.is_deduplicated = deduplicates
-        if self.request_id:
+        if self.error is not None and "resend" in self.error.metadata:
+            self.error = None  # The refused attempt has ended, so this one needs no completion record.
+        elif self.request_id:
             self.maybe_executed |= self.idempotent  # Nodes do not say whether such a write was applied.
         elif self.changed:
             self.request_id, self.first_sent_at = _new_request_id(), now
@@ -171,9 +173,11 @@ class Batch(ABC):
         request.batch_id = batch_id
         request.timeout_ms = timeout_ms
         if self.request_id:
-            request.attempt.request_id = self.request_id
+            attempt, expires_at = request.attempt, self.expires_at
+            attempt.request_id = self.request_id
+            attempt.timeout_ms = max(1, int((expires_at - self.sent_at) * 1_000))
             if self.maybe_executed:
-                request.attempt.retry_window_ms = _window_ms(self.expires_at - self.first_sent_at)
+                attempt.retry_window_ms = _window_ms(expires_at - self.first_sent_at)
             if self.offsets:
                 request.request_offsets.extend(self.offsets)
         self._fill(request)
@@ -220,7 +224,11 @@ class Batch(ABC):
         for row, error in errors.items():
             if isinstance(error, OutcomeUnknown) and self.is_deduplicated and not self.idempotent:
                 self.maybe_executed = True
-            if self.is_retried_after(error):
+            if "resend" in error.metadata:
+                if not fail_over_rows:
+                    self.error = error
+                retry_rows.append(row)
+            elif self.is_retried_after(error):
                 self.error = error
                 fail_over_rows.append(row)
             elif isinstance(error, AnswerTooLarge) and rows:

@@ -51,11 +51,17 @@ class DeadlineChannel:
             return await call(request)
         now = self._channel.time
         deadline = now() + timeout
+        attempt = getattr(getattr(request, "terms", request), "attempt", None)
         while (left := deadline - now()) > 0:
+            if attempt is not None and attempt.request_id:
+                attempt.timeout_ms = max(1, int(left * 1_000))
             try:
                 return await call(request, timeout=left, headers=self._header(deadline, left))
             except CallFailed as failure:
                 reading = from_call(*failure.status).metadata
+                if "resend" in reading:
+                    self._clocks = {}  # A reading that came late makes every attempt seem old.
+                    continue
                 if "clock_id" not in reading:
                     if failure.status.code == DEADLINE_EXCEEDED:
                         self._clocks = {}  # A reading that came late shortens every deadline.

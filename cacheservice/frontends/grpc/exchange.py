@@ -177,7 +177,9 @@ class Exchange:
             identify_rows(sets, refused, request)
             writes = then(gateway.execute(session.caller, sets, _time_left(request)), Writes.of)
         else:
-            writes = gateway.set_many(session.caller, rows, _time_left(request), ids)
+            writes = gateway.set_many(
+                session.caller, rows, _time_left(request), ids, request.attempt.timeout_ms
+            )
         if isinstance(writes, Deferred):
             return self._pending(batch_id, writes, partial(self._encode_writes, batch_id, session, refused))
         return self._encode_writes(batch_id, session, refused, writes)

@@ -146,6 +146,10 @@ class Ownership:
         self._any_strict = Guarantee.STRICT in shard.namespaces.guarantees
         self._ring = shared_ring(())
         self._member_count = 0
+        self._holders_term = 0
+        """The latest term in which keys got new holders: a handoff began, or a member joined or returned."""
+        self._holders_changed_at = 0
+        """The `Clock.now_ms` at which this node learned of that term."""
         self._layouts: dict[Guarantee, Layout] = {}
         self._only_layout: Layout | None = None
 
@@ -153,6 +157,11 @@ class Ownership:
         """Switches to a committed configuration, in which this node has been a member since term `joined`."""
         if joined and joined != self.joined:
             self.stale_below = configuration.first_version
+        joins = [seat.joined for seat in configuration.seats.values()]
+        self._holders_term = max([configuration.handoff, *joins])
+        starts_alone = not self.term and len(joins) == 1  # No node can have executed a retry before.
+        if self._holders_term > self.term and not starts_alone:
+            self._holders_changed_at = self._clock.now_ms()
         self.configuration, self.joined = configuration, joined
         self.term, self.first_version = configuration.term, configuration.first_version
         used, placements = self._namespaces.guarantees, configuration.placements
@@ -166,6 +175,18 @@ class Ownership:
         has_replicas = ring.failure_domain_count > 1 and (ring.replication_factor > 1 or self._any_strict)
         self.needs_replication = has_replicas or self.is_minority or not self.is_stable
         self._shard.makes_deltas = self.needs_replication
+
+    def term_at(self, sent_at: int) -> int:
+        """Returns the current term, or -1 if keys have got new holders since `sent_at`, a `Clock.now_ms`."""
+        return self.term if self.term and sent_at >= self._holders_changed_at else -1
+
+    def has_new_holders_since(self, term: int) -> bool:
+        """Whether to refuse a write that was sent in `term`; False for 0, which means unknown.
+
+        A retry may have overtaken the write. Only a node that has held the key ever since is certain to have
+        the retry's completion record.
+        """
+        return term != 0 and term < self._holders_term
 
     def ring_epoch(self) -> int:
         """Returns the epoch of the ring that gossip gives, by which clients route."""

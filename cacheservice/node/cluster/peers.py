@@ -93,10 +93,12 @@ def attempt_ms(left_ms: int, limit_ms: int, size: int = 0, *, idempotent: bool =
 class RequestBudget:
     """Deadline of a request, in milliseconds of the clock, and how often it may still be forwarded."""
 
-    def __init__(self, clock: Clock, deadline: int, hops_left: int) -> None:
+    def __init__(self, clock: Clock, deadline: int, hops_left: int, term: int = 0) -> None:
         self.clock = clock
         self.deadline = deadline
         self.hops_left = hops_left
+        self.term = term
+        """When the caller sent the request, as `Ownership.term_at` gives it; 0 if unknown."""
         self.in_flight_until = 0
         """Until this time, a forwarded attempt that got no response may still be executed; 0 if none."""
 

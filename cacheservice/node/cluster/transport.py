@@ -39,10 +39,12 @@ class Transport(Protocol):
         hops_left: int,
         timeout_ms: int,
         alone: bool = False,
+        term: int = 0,
     ) -> Coroutine[Any, Any, list[Result]] | asyncio.Future[list[Result]]:
         """Executes the operations on the node; returns the results in the same order.
 
         Unless `alone`, they may share a message, and its response size limit, with other callers' operations.
+        `term`, here and in `write`, is `RequestBudget.term`.
         """
         ...
 
@@ -55,7 +57,9 @@ class Transport(Protocol):
         """
         ...
 
-    async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
+    async def write(
+        self, node_id: str, rows: Sequence[Row], *, timeout_ms: int, term: int = 0
+    ) -> Writes | None:
         """Writes keys on their primary.
 
         Returns None, and writes nothing, if the node is not certain to be their up-to-date primary.

@@ -136,17 +136,19 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
 def with_attempt(write: AnyWrite, request: Any) -> AnyWrite:
     """Gives the write the request id in the `attempt` of its request, if any."""
     if request.HasField("attempt"):
-        identify(write, request.attempt.request_id, request.attempt.retry_window_ms)
+        attempt = request.attempt
+        identify(write, attempt.request_id, attempt.retry_window_ms, attempt.timeout_ms)
     return write
 
 
-def identify(operation: object, request_id: int, retry_window_ms: int) -> None:
+def identify(operation: object, request_id: int, retry_window_ms: int, timeout_ms: int = 0) -> None:
     """Sets the request id of a write. One with a lease needs none, because a lease is valid only once."""
     if isinstance(operation, (Set, WriteCollection)) and operation.lease_token:
         return
     if isinstance(operation, Write):
         operation.request_id = request_id & _REQUEST_ID_MASK
         operation.retry_window_ms = retry_window_ms
+        operation.timeout_ms = timeout_ms
 
 
 def first_attempt_ids(request: pb.ExchangeRequest, size: int) -> Sequence[int] | None:
@@ -167,6 +169,7 @@ def identify_rows(
     if not first:
         return
     window_ms: int = attempt.retry_window_ms
+    timeout_ms: int = attempt.timeout_ms
     size = len(operations) + len(refused)
     offsets: list[int] = request.request_offsets[:] or list(range(size))
     if len(offsets) != size:
@@ -174,7 +177,7 @@ def identify_rows(
     offsets = without_rows(offsets, refused)
     for row, operation in enumerate(operations):
         if isinstance(operation, Write) and not operation.request_id:
-            identify(operation, first + offsets[row], window_ms)
+            identify(operation, first + offsets[row], window_ms, timeout_ms)
 
 
 def renew(request: pb.HeldLease) -> Renew:

@@ -168,7 +168,9 @@ class PeerExchange:
             case "set":
                 entries = codec.entries(batch.set, self._bounds)
                 _raise_first(entries.refused)
-                result = self._primary.set_many(entries.rows(), _time_left(request, timeout_ms))
+                result = self._primary.set_many(
+                    entries.rows(), _time_left(request, timeout_ms), (), request.term
+                )
             case _:
                 raise InvalidArgument.of("batch", "a get or a set", "neither")
         return self._respond(request, result, _columns_response)
@@ -185,7 +187,9 @@ class PeerExchange:
         )
         identify_forwarded(batch, forward)
         hops_left = min(forward.hops_left, MAX_HOPS - 1)
-        done = self._coordinator.route(batch.operations, _time_left(request, timeout_ms), hops_left)
+        done = self._coordinator.route(
+            batch.operations, _time_left(request, timeout_ms), hops_left, request.term
+        )
         return self._respond(request, done, partial(_forward_response, batch))
 
     def _respond(

@@ -483,17 +483,19 @@ MAX_ROUTES: Final = 1_000
 
 
 class ForwardRoute:
-    """Destination, hop limit and caller. Operations with one route can share a message."""
+    """Destination, hop limit, caller and term. Operations with one route can share a message."""
 
-    def __init__(self, headers: PeerHeaders, node_id: str, hops_left: int, caller: str) -> None:
+    def __init__(self, headers: PeerHeaders, node_id: str, hops_left: int, caller: str, term: int) -> None:
         self._headers = headers
         self._node_id = node_id
         self.hops_left = hops_left
         self.caller = caller
-        self.kind = f"forward {hops_left} {caller}"
+        self.term = term
+        self.kind = f"forward {hops_left} {term} {caller}"
 
     def request(self, rows: list[Operation]) -> peer_pb2.PeerServiceExchangeRequest:
         request = peer_pb2.PeerServiceExchangeRequest()
+        request.term = self.term
         forward = request.forward
         header = forward.header
         self._headers.fill(header, self._node_id)
@@ -528,6 +530,7 @@ class ForwardRequests:
         timeout_ms: int,
         *,
         alone: bool,
+        term: int = 0,
     ) -> PeerRequest:
         """Creates a request that forwards the operations to the node; see `Transport.forward`.
 
@@ -542,10 +545,10 @@ class ForwardRequests:
                 size += row.request.ByteSize()
         caller: str = CALLER.get()
         route = self._routes.get(node_id)
-        if route is None or route.caller != caller or route.hops_left != hops_left:
+        if route is None or route.caller != caller or route.hops_left != hops_left or route.term != term:
             if len(self._routes) >= MAX_ROUTES:
                 self._routes.clear()
-            route = self._routes[node_id] = ForwardRoute(self._headers, node_id, hops_left, caller)
+            route = self._routes[node_id] = ForwardRoute(self._headers, node_id, hops_left, caller, term)
         kind = "" if alone else route.kind
         return PeerRequest(kind, rows, size, timeout_ms, route.request, _results, route.failed)
 

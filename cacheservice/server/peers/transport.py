@@ -93,8 +93,9 @@ class GrpcTransport:
         hops_left: int,
         timeout_ms: int,
         alone: bool = False,
+        term: int = 0,
     ) -> asyncio.Future[list[Result]]:
-        request = self._forwards.of(node_id, operations, hops_left, timeout_ms, alone=alone)
+        request = self._forwards.of(node_id, operations, hops_left, timeout_ms, alone=alone, term=term)
         if self._awaits_disk is not None:
             self._separate_durable(request, [operation.key for operation in operations])
         return self._send(node_id, FORWARDS, request)
@@ -115,14 +116,20 @@ class GrpcTransport:
             return None
         return column_codec.reads_of(rows, values_only=values_only) if rows else None
 
-    async def write(self, node_id: str, rows: Sequence[Row], *, timeout_ms: int) -> Writes | None:
+    async def write(
+        self, node_id: str, rows: Sequence[Row], *, timeout_ms: int, term: int = 0
+    ) -> Writes | None:
         def to_request(rows: list[Row]) -> peer_pb2.PeerServiceExchangeRequest:
             keys, values, ttl_ms, stale_ms = zip(*rows, strict=True)
             columns = cache_pb2.SetColumns(keys=keys, values=values, ttl_ms=ttl_ms, stale_ms=stale_ms)
-            return self._owned(node_id, cache_pb2.ExchangeRequest(set=columns), "")
+            message = self._owned(node_id, cache_pb2.ExchangeRequest(set=columns), "")
+            message.term = term
+            return message
 
         size = sum(len(row[1]) for row in rows)
-        request = PeerRequest("write", list(rows), size, timeout_ms, to_request, column_codec.written_rows)
+        request = PeerRequest(
+            f"write {term}", list(rows), size, timeout_ms, to_request, column_codec.written_rows
+        )
         if self._awaits_disk is not None:
             self._separate_durable(request, [row[0] for row in rows])
         try:

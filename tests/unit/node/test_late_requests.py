@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from cacheservice.errors import CacheServiceError, DeadlineExceeded
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Set
+from cacheservice.node.operations import Set, SetResult
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.node.tasks import resolve
 from tests.unit.node.cluster import Cluster, key_owned_by
@@ -39,6 +39,51 @@ async def test_a_write_fails_only_after_its_forwarded_attempt_has_expired(
         results = await resolve(coordinator.execute([write] * (1 if path == "single" else 2), 60_000))
         assert isinstance(results[0], CacheServiceError)
     assert cluster.clock.now_ms() >= expiries[0]
+
+
+@pytest.mark.parametrize("path", ["single", "batch", "columns"])
+@pytest.mark.parametrize("delayed_at", ["entry", "hop"])
+@pytest.mark.parametrize("restarts", [True, False])
+async def test_an_overtaken_attempt_is_refused_after_the_record_of_its_retry_is_lost(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, path: str, delayed_at: str, restarts: bool
+) -> None:
+    node, key = cluster.nodes["n1"], key_owned_by("n2", "n3")
+    first, retry, later = Set(key, b"old"), Set(key, b"old"), Set(key, b"new")
+    first.request_id = retry.request_id = 7
+    first.timeout_ms = retry.retry_window_ms = 60_000
+    deadline = cluster.clock.now_ms() + first.timeout_ms
+    method = "write" if path == "columns" else "forward"
+
+    async def overtake() -> None:
+        assert isinstance(await cluster.one("n2", retry), SetResult)
+        await asyncio.sleep(0.01)
+        cluster.crash("n2")
+        cluster.crash("n3")
+        for name in ("n2", "n3") if restarts else ():
+            cluster.add(name)
+        cluster.gossip()
+        await cluster.settle()
+        assert isinstance(await cluster.one("n1", later), SetResult)
+
+    async def delay(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.undo()
+        await overtake()
+        return await getattr(node.coordinator._transport, method)(*arguments, **options)
+
+    if delayed_at == "entry":
+        await overtake()
+    else:
+        monkeypatch.setattr(node.coordinator._transport, method, delay)
+    left_ms = deadline - cluster.clock.now_ms()
+    result: object
+    if path == "columns":
+        writes = await resolve(node.coordinator.set_many([(key, b"old", 0, 0)], left_ms, [7], 60_000))
+        result = writes.errors.get(0)
+    else:
+        result, *_ = await resolve(node.coordinator.execute([first] * (1 + (path == "batch")), left_ms))
+    assert await cluster.values("n1", [key]) == [b"new"]
+    assert isinstance(result, NotReady)
+    assert "resend" in result.metadata
 
 
 async def test_an_invalidation_that_stalls_past_its_deadline_removes_nothing(cluster: Cluster) -> None:

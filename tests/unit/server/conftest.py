@@ -12,7 +12,7 @@ from tests.unit.server.serving import address_of, started
 StartNode = Callable[..., Awaitable[grpc.aio.Channel]]
 
 LONG_LIMITS = {
-    "client.batching.reconnect.CONNECT_SECONDS": 20.0,
+    "client.aio.reconnect.CONNECT_SECONDS": 20.0,
     "rpc.http2.channel.CONNECT_SECONDS": 20.0,
     "server.peers.channels.CONNECT_SECONDS": 20.0,
     "server.peers.gossip._SEND_TIMEOUT_SECONDS": 20.0,

@@ -69,6 +69,21 @@ async def test_an_attempt_expires_before_the_record_of_its_retry(
     assert 0 < attempt.deadline_ms <= clock_ms() + PINNED_MS
 
 
+@pytest.mark.parametrize("write", ["set", "unary set", "increment"])
+async def test_an_attempt_that_was_sent_before_keys_moved_is_sent_again(
+    stack: AsyncExitStack, connect: Connect, write: str
+) -> None:
+    server = await started(stack, max_value_bytes=2 * MAX_ON_STREAM)
+    cache, node = await connect([address_of(server)], 600), server._node
+    moved_at = node.ownership._holders_changed_at = node.now_ms() + 50
+    if write == "increment":
+        assert await cache.incr("k") == 1
+    else:
+        await cache.set("k", bytes(1 if write == "set" else MAX_ON_STREAM + 1))
+    assert node.now_ms() >= moved_at
+    assert not node.shard.completions.retried
+
+
 async def test_a_unary_attempt_expires_as_early_and_is_repeated(
     stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
