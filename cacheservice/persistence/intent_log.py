@@ -20,6 +20,7 @@ from typing import Final
 
 from cacheservice.clock import uptime
 from cacheservice.files import sync_folder
+from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.intents import UnsavedChanges, WriteIntents
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
@@ -93,6 +94,7 @@ class OutdatedEntries:
     ) -> None:
         """Reads the log, and changes no file. Blocks, and raises UnusableFiles."""
         self._namespaces = namespaces
+        self._was_durable = folder.manifest.content.durable or {"": True}
         self._journaled: set[str] = set()
         """The keys that were left out because their last change had not reached the journal."""
         found, number = _read(folder), 0 if snapshot is None else number_of(snapshot)
@@ -108,13 +110,13 @@ class OutdatedEntries:
             doubt, is_allowed = "belongs to a later snapshot", is_allowed or config.skip_unusable_files
         else:
             doubt = ""
-        is_final = folder.manifest.content.is_final
+        is_final = folder.manifest.content.is_final and not is_open
         self.doubt = "" if is_allowed or is_final else doubt
         """Why all entries without `journal = "write"` count as outdated; "" if they do not."""
         has_changes = found is not None and not (
             found.snapshot.current.is_empty and found.journal.current.is_empty
         )
-        self.continues_log = not doubt and (is_open or has_changes or not is_final)
+        self.continues_log = not doubt and (has_changes or not is_final)
         if found is None or not self.continues_log:
             size = min(max(config.max_memory // MEMORY_PER_BYTE // MIN_BYTES, 1) * MIN_BYTES, MAX_BYTES)
             data = bytearray(_FIRST_LINE.ljust(size, b"\0"))
@@ -140,12 +142,19 @@ class OutdatedEntries:
         snapshot, journal = self.content.snapshot.current, self.content.journal.current
         if block.kind not in (ENTRIES, REPLACED) or (snapshot.is_empty and journal.is_empty):
             return block
-        is_outdated = self._is_journal_outdated if block.warmth == JOURNALED else snapshot.may_have
+        is_outdated = self._is_journal_outdated if block.warmth == JOURNALED else self._is_outdated
         return block._replace(rows=[row for row in block.rows if not is_outdated(row[0])])
+
+    def _is_outdated(self, key: str) -> bool:
+        """Judges an entry that had no journal when it was saved. It may have got one since."""
+        if self.content.snapshot.current.may_have(key):
+            return True
+        return bool(self._namespaces.of(key).journal) and self._is_journal_outdated(key)
 
     def _is_journal_outdated(self, key: str) -> bool:
         mode = self._namespaces.of(key).journal
-        if mode is not JournalMode.WRITE and self.content.journal.current.may_have(key):
+        was_durable = self._was_durable.get(namespace_of(key), self._was_durable[""])
+        if not (mode is JournalMode.WRITE and was_durable) and self.content.journal.current.may_have(key):
             self._journaled.add(key)
             return True
         return not mode and self.content.snapshot.current.may_have(key)  # It has no journal any more.

@@ -148,6 +148,27 @@ async def test_an_orderly_stop_does_not_cover_the_next_power_cut(
     assert await restored(data, "none") == []
 
 
+async def test_an_open_log_outweighs_a_manifest_that_could_not_be_updated(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with killed(data, "none") as node:
+        await stop_all(node)
+        await node.set("first")
+    monkeypatch.setattr(intent_log, "uptime", lambda: ("next boot", 0))
+    assert await restored(data, "none") == []
+
+
+@pytest.mark.parametrize(("saved", "restarted"), [("none", "second"), ("second", "write")])
+async def test_a_change_of_the_journal_mode_brings_nothing_back(
+    data: Path, saved: str, restarted: str
+) -> None:
+    async with killed(data, saved) as node:
+        await save_keys(node)
+    async with killed(data, "second") as node:
+        CHANGES["deleted"](node.node.shard)
+    assert await restored(data, restarted) == await restored(data, restarted) == KEYS[1:]
+
+
 async def test_a_folder_renamed_after_a_power_cut_is_no_backup(
     data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
