@@ -29,6 +29,7 @@ HOT_PATH = (
     "namespace.py",
     "node",
     "persistence/blocks.py",
+    "resp",
     "ring.py",
     "rpc",
     "server/admission.py",

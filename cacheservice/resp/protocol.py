@@ -1,0 +1,317 @@
+"""RESP2 and RESP3: a bounded parser of requests, and the types and encoding of replies.
+
+A command returns one `Reply` for both versions, and `encode` gives it the shape of the connection's version.
+The specification is at https://redis.io/docs/latest/develop/reference/protocol-spec/.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Final, TypeAlias
+
+Reply: TypeAlias = object
+"""bytes or str (a bulk string), int, bool, float, None, a list of replies, or one of the classes below."""
+
+MAX_LINE_BYTES: Final = 64 * 1024
+"""Maximum size of an inline command, as in Redis."""
+ARGUMENT_OVERHEAD: Final = 48
+"""Bytes of memory that an argument takes beside its content."""
+_MAX_DIGITS: Final = 10
+
+
+class Status:
+    """A simple string, such as OK."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self.encoded = b"+" + _line(text)
+
+
+class Error(Exception):
+    """An error reply, to return or to raise. Its text starts with a code: "ERR syntax error"."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.text = text
+
+
+class ProtocolError(Exception):
+    """The input is not RESP, or exceeds a bound. The connection cannot continue."""
+
+
+class Map:
+    """Keys and values in turns: a map in RESP3, and a flat array in RESP2."""
+
+    def __init__(self, items: Sequence[Reply]) -> None:
+        self.items = items
+
+
+class Pairs:
+    """Members and scores in turns: an array of two-element arrays in RESP3, and a flat array in RESP2."""
+
+    def __init__(self, items: Sequence[Reply]) -> None:
+        self.items = items
+
+
+class Set:
+    """A set in RESP3, and an array in RESP2."""
+
+    def __init__(self, items: Sequence[Reply]) -> None:
+        self.items = items
+
+
+class Push:
+    """An out-of-band message in RESP3, and an array in RESP2."""
+
+    def __init__(self, items: Sequence[Reply]) -> None:
+        self.items = items
+
+
+class Verbatim:
+    """Text for people: a verbatim string in RESP3, and a bulk string in RESP2."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+class Encoded:
+    """Any number of replies that are already encoded in the connection's version."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+class NullArray:
+    """The type of NULL_ARRAY, which RESP2 distinguishes from a missing string."""
+
+
+def _line(text: str) -> bytes:
+    return text.replace("\r", " ").replace("\n", " ").encode("utf-8", "surrogateescape") + b"\r\n"
+
+
+OK: Final = Status("OK")
+NULL_ARRAY: Final = NullArray()
+_BULK_HEADERS: Final = [b"$%d\r\n" % size for size in range(1024)]
+
+
+def encode(reply: Reply, version: int) -> bytes:
+    """Encodes a reply in RESP `version` 2 or 3."""
+    if isinstance(reply, bytes):
+        size = len(reply)
+        return b"".join([_BULK_HEADERS[size] if size < 1024 else b"$%d\r\n" % size, reply, b"\r\n"])
+    if isinstance(reply, Status):
+        return reply.encoded
+    if isinstance(reply, Encoded):
+        return reply.data
+    if reply is None:
+        return b"_\r\n" if version == 3 else b"$-1\r\n"
+    if isinstance(reply, bool) and version == 3:
+        return b"#t\r\n" if reply else b"#f\r\n"
+    if isinstance(reply, int):
+        return b":%d\r\n" % int(reply)
+    if isinstance(reply, list):
+        return _aggregate(b"*", len(reply), reply, version)
+    if isinstance(reply, Error):
+        return b"-" + _line(reply.text)
+    if isinstance(reply, str):
+        return encode(reply.encode(), version)
+    return _encode_resp3(reply) if version == 3 else _encode_resp2(reply)
+
+
+def _encode_resp2(reply: Reply) -> bytes:
+    if isinstance(reply, float):
+        return encode(format_double(reply), 2)
+    if isinstance(reply, (Map, Pairs, Set, Push)):
+        return _aggregate(b"*", len(reply.items), reply.items, 2)
+    if isinstance(reply, Verbatim):
+        return encode(reply.text, 2)
+    if isinstance(reply, NullArray):
+        return b"*-1\r\n"
+    raise TypeError(f"{type(reply).__name__} is not a reply")
+
+
+def _encode_resp3(reply: Reply) -> bytes:
+    if isinstance(reply, float):
+        return b"," + format_double(reply) + b"\r\n"
+    if isinstance(reply, Map):
+        return _aggregate(b"%", len(reply.items) // 2, reply.items, 3)
+    if isinstance(reply, Pairs):
+        items = reply.items
+        return encode([[items[at], items[at + 1]] for at in range(0, len(items), 2)], 3)
+    if isinstance(reply, Set):
+        return _aggregate(b"~", len(reply.items), reply.items, 3)
+    if isinstance(reply, Push):
+        return _aggregate(b">", len(reply.items), reply.items, 3)
+    if isinstance(reply, Verbatim):
+        return b"=" + encode("txt:" + reply.text, 3)[1:]
+    if isinstance(reply, NullArray):
+        return b"_\r\n"
+    raise TypeError(f"{type(reply).__name__} is not a reply")
+
+
+def _aggregate(marker: bytes, count: int, items: Sequence[Reply], version: int) -> bytes:
+    return b"".join([marker + b"%d\r\n" % count] + [encode(item, version) for item in items])
+
+
+def format_double(number: float) -> bytes:
+    """Formats a score as Redis does: the shortest digits that round-trip, with an exponent if far from 1."""
+    if not math.isfinite(number):
+        return repr(number).encode()
+    if number.is_integer() and abs(number) <= 2.0**62:
+        return b"%d" % int(number)
+    decimal = Decimal(repr(number)).normalize()
+    last_digit = int(decimal.as_tuple().exponent)
+    is_plain = -7 < last_digit < 8 or (last_digit < 0 and abs(decimal.adjusted()) < 4)
+    return format(decimal, "f" if is_plain else "e").encode()
+
+
+class Parser:
+    """Splits a stream into commands, in linear time however it is fragmented.
+
+    A command may take `max_bytes`, counting ARGUMENT_OVERHEAD for each argument. A greater length is refused
+    as soon as it is announced, and memory is spent only on bytes that have arrived.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
+        self.command_bytes = 0
+        """Memory of the command that `next_command` has last returned, or of the arguments read so far."""
+        self._data = b""
+        self._at = 0
+        self._later = bytearray()
+        """Input after `_data`. The two are joined only once the parser can make progress."""
+        self._later_bytes = 0
+        self._needed = 0
+        """Bytes that `_later` needs for progress."""
+        self._needs_newline = False
+        self._arguments: list[bytes] = []
+        self._missing = 0
+        """Number of arguments that the current command still lacks."""
+
+    def held_bytes(self) -> int:
+        """Returns the memory of the input that has not been returned as a command."""
+        return len(self._data) + self._later_bytes + (self.command_bytes if self._missing else 0)
+
+    def feed(self, data: bytes) -> None:
+        if not self._data and not self._later_bytes:
+            self._data, self._needed = data, 0
+            return
+        self._later.extend(data)
+        self._later_bytes += len(data)
+        if self._needs_newline and b"\n" in data:
+            self._needed = 0
+
+    def next_command(self) -> list[bytes] | None:
+        """Returns a command's name and arguments, or None if it needs more input. Raises ProtocolError."""
+        while self._later_bytes >= self._needed:
+            if self._needed or self._needs_newline or not self._data:
+                if not self._later_bytes:
+                    break
+                self._data += bytes(self._later)
+                self._later.clear()
+                self._later_bytes = self._needed = 0
+                self._needs_newline = False
+            command = self._array() if self._missing or self._data[self._at] == ord("*") else self._inline()
+            if self._at == len(self._data):
+                self._data, self._at = b"", 0
+            if command:
+                return command
+        return None
+
+    def _wait(self, start: int, needed: int) -> None:
+        """Goes back to `start`, and continues there after `needed` more bytes."""
+        self._data, self._at, self._needed = self._data[start:], 0, needed
+
+    def _array(self) -> list[bytes] | None:
+        data = self._data
+        if not self._missing:
+            if self._at + 1 < len(data) and data[self._at + 1] == ord("-"):
+                self._length(2, 10**_MAX_DIGITS, "invalid multibulk length")  # Redis ignores a null array.
+                return None
+            count = self._length(1, self.max_bytes // ARGUMENT_OVERHEAD, "invalid multibulk length")
+            if count <= 0:
+                return None
+            self._missing, self.command_bytes = count, 0
+        arguments = self._arguments
+        while self._missing:
+            start = self._at
+            if start < len(data) and data[start] != ord("$"):
+                raise ProtocolError(f"expected '$', got '{chr(data[start])}'")
+            size = self._length(
+                1, self.max_bytes - self.command_bytes - ARGUMENT_OVERHEAD, "invalid bulk length"
+            )
+            if size < 0:
+                return None
+            end = self._at + size
+            if end + 2 > len(data):
+                self._wait(start, end + 2 - len(data))
+                return None
+            if data[end] != ord("\r") or data[end + 1] != ord("\n"):
+                raise ProtocolError("invalid CRLF in request")
+            arguments.append(data[self._at : end])
+            self.command_bytes += size + ARGUMENT_OVERHEAD
+            self._at = end + 2
+            self._missing -= 1
+        self._arguments = []
+        return arguments
+
+    def _length(self, marker_bytes: int, limit: int, problem: str) -> int:
+        """Consumes a line with a number up to `limit`. Returns -1, and waits, if the line is incomplete."""
+        data = self._data
+        first = at = self._at + marker_bytes
+        number = 0
+        while at + 1 < len(data):
+            byte = data[at]
+            if byte == ord("\r") and data[at + 1] == ord("\n") and at > first:
+                self._at = at + 2
+                return number
+            number = number * 10 + byte - ord("0")
+            at += 1
+            if byte < ord("0") or byte > ord("9") or number > limit or at - first > _MAX_DIGITS:
+                raise ProtocolError(problem)
+        self._wait(self._at, 1)
+        return -1
+
+    def _inline(self) -> list[bytes] | None:
+        data, start = self._data, self._at
+        limit = min(MAX_LINE_BYTES, self.max_bytes)
+        end = data.find(b"\n", start, start + limit)
+        if end < 0:
+            if len(data) - start >= limit:
+                raise ProtocolError("too big inline request")
+            self._wait(start, 0 if b"\n" in self._later else start + limit - len(data))
+            self._needs_newline = True
+            return None
+        self._at = end + 1
+        words = _words(data[start:end].strip())
+        self.command_bytes = end - start + len(words) * ARGUMENT_OVERHEAD
+        return words
+
+
+_WORD: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""")
+_ESCAPE: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)")
+_ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+
+
+def _words(line: bytes) -> list[bytes]:
+    """Splits an inline command, with the quoting rules of redis-cli."""
+    if b'"' not in line and b"'" not in line:
+        return line.split()
+    words: list[bytes] = []
+    at = 0
+    while at < len(line):
+        word = _WORD.match(line, at)
+        if word is None:
+            raise ProtocolError("unbalanced quotes in request")
+        bare, double_quoted, single_quoted = word.groups(b"")
+        words.append(bare + _ESCAPE.sub(_unescape, double_quoted) + single_quoted.replace(b"\\'", b"'"))
+        at = word.end()
+    return words
+
+
+def _unescape(escape: re.Match[bytes]) -> bytes:
+    code = escape[1]
+    return bytes([int(code[1:], 16)]) if len(code) == 3 else _ESCAPED.get(code, code)
