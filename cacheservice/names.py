@@ -1,0 +1,60 @@
+"""Converts Redis's names, which are any bytes, to keys, fields and members, which are non-empty UTF-8.
+
+UTF-8 stays as it is, with the last two of these exceptions:
+
+- A byte XX that is not part of valid UTF-8 becomes the private-use character U+10FFXX (compare PEP 383).
+- A character from U+10FF00 on is escaped byte by byte in the same way, so that no two names collide.
+- A name of zero or more NULs gets one more NUL, so that the empty name exists and sorts first.
+"""
+
+from __future__ import annotations
+
+from codecs import utf_8_decode
+from typing import Final
+
+RESERVED: Final = "\U0010ff00"
+"""A character that `to_text` never returns, for keys that must not collide with any converted name."""
+
+_BASE: Final = ord(RESERVED)
+_LEAD_BYTE: Final = RESERVED.encode()[0]
+_SURROGATE_BASE: Final = 0xDC00
+_UNESCAPES: Final = {_BASE + byte: _SURROGATE_BASE + byte for byte in range(0x80, 0x100)}
+_ESCAPES: Final = {surrogate: chr(escape) for escape, surrogate in _UNESCAPES.items()} | {
+    code: "".join([chr(_BASE + byte) for byte in chr(code).encode()]) for code in range(_BASE, _BASE + 0x100)
+}
+
+
+def to_text(name: bytes) -> str:
+    """Returns the key for a name. An escaped byte takes four bytes in UTF-8; the length is not checked."""
+    if not name.isascii():
+        return name.decode("utf-8", "surrogateescape").translate(_ESCAPES)
+    return name.decode() + "\0" if _is_all_nul(name) else name.decode()
+
+
+def to_bytes(text: str) -> bytes:
+    """Returns the name of a key: the inverse of `to_text`."""
+    return unescape(text.encode())
+
+
+def prefix_to_text(prefix: bytes) -> str:
+    """Returns text with which the keys of all names with this prefix begin.
+
+    A character that is cut off at the end is left out, so other keys may begin with the text, too.
+    """
+    return utf_8_decode(prefix, "surrogateescape", False)[0].translate(_ESCAPES)
+
+
+def escape(name: bytes) -> bytes:
+    """Returns `to_text(name)` in UTF-8, as collections store fields and members."""
+    return name if name.isascii() and not _is_all_nul(name) else to_text(name).encode()
+
+
+def unescape(stored: bytes) -> bytes:
+    """Returns the name of a stored field or member: the inverse of `escape`."""
+    if _LEAD_BYTE in stored:
+        return stored.decode().translate(_UNESCAPES).encode("utf-8", "surrogateescape")
+    return stored[1:] if _is_all_nul(stored) else stored
+
+
+def _is_all_nul(name: bytes) -> bool:
+    return not name or (name[0] == 0 and name.count(0) == len(name))
