@@ -279,8 +279,27 @@ class WriteCollection(Write):
         return self.response_type() if self.show is None else self.show(stored)
 
 
+class Transaction(Write):
+    """A function that reads and writes keys with one hash tag atomically. Without `writes`, it is a read."""
+
+    def __init__(
+        self, reads: dict[str, None], writes: dict[str, None], run: Callable[[Any], list[bytes]], request: Any
+    ) -> None:
+        self.reads = reads
+        """The keys whose contents the response may reveal, as an ordered set."""
+        self.writes = writes
+        """The keys that may change, as an ordered set."""
+        self.keys: list[str] = list(writes | reads) or ["\0"]
+        """All keys. A transaction without any gets a placeholder, by which it is routed."""
+        self.key = self.keys[0]
+        self.run = run
+        """Takes a `Keyspace`, and returns the response. If it raises, nothing is written."""
+        self.request = request
+        """The request, to be forwarded."""
+
+
 KeyWrite: TypeAlias = Set | Delete | Touch | Increment | RateLimit | WriteCollection
-Operation: TypeAlias = Get | Release | Renew | ReadCollection | KeyWrite
+Operation: TypeAlias = Get | Release | Renew | ReadCollection | KeyWrite | Transaction
 
 
 class GetResult(Record):
@@ -416,6 +435,13 @@ class CollectionWritten(Record):
         self.replicas = replicas
 
 
+class TransactionResult(Record):
+    def __init__(self, response: list[bytes]) -> None:
+        self.response = response
+        self.size: int = sum([len(part) + 8 for part in response])
+        """Approximate size in a message, in bytes."""
+
+
 Success: TypeAlias = (
     GetResult
     | SetResult
@@ -427,6 +453,7 @@ Success: TypeAlias = (
     | RenewResult
     | CollectionRead
     | CollectionWritten
+    | TransactionResult
 )
 
 Result: TypeAlias = Success | CacheServiceError
@@ -479,6 +506,12 @@ class Change:
 
     def _fields(self) -> list[object]:
         return [self.key, self.version, self._packed, self.patch, self.delta, self.kind]
+
+    def attach(self, completions: bytes) -> None:
+        """Adds completion records to the change in both of its forms."""
+        self.completions = completions
+        if self.delta is not None:
+            self.delta.completions = completions
 
     @property
     def packed(self) -> Packed | None:
@@ -542,6 +575,8 @@ def is_idempotent(operation: Operation) -> bool:
         return not operation.if_version
     if isinstance(operation, WriteCollection):
         return operation.idempotent
+    if isinstance(operation, Transaction):
+        return not operation.writes
     return isinstance(operation, Touch) or not isinstance(operation, Write)
 
 
@@ -553,7 +588,12 @@ def is_read_modify_write(operation: Operation) -> bool:
         return operation.if_absent or operation.if_present or operation.if_version > 0
     if isinstance(operation, Delete):
         return operation.if_version > 0
-    return isinstance(operation, Write)
+    return is_write(operation)
+
+
+def is_write(operation: Operation) -> bool:
+    """Whether the operation may change an entry."""
+    return bool(operation.writes) if isinstance(operation, Transaction) else isinstance(operation, Write)
 
 
 def keys_of(operations: Sequence[Operation]) -> list[str]:
@@ -562,6 +602,8 @@ def keys_of(operations: Sequence[Operation]) -> list[str]:
     for operation in operations:
         if isinstance(operation, ReadCollection) and operation.others:
             keys.extend(dict.fromkeys([operation.key, *operation.others]))
+        elif isinstance(operation, Transaction):
+            keys.extend(operation.keys)
         else:
             keys.append(operation.key)
     return keys

@@ -11,6 +11,7 @@ from functools import partial
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
+    AnswerTooLarge,
     CacheServiceError,
     DeadlineExceeded,
     NotReady,
@@ -36,12 +37,15 @@ from cacheservice.node.operations import (
     Result,
     Set,
     SetResult,
+    Transaction,
     Write,
     WriteCollection,
+    bytes_in,
     is_read_modify_write,
     keys_of,
 )
 from cacheservice.node.replication.replicator import Acks, Replicator
+from cacheservice.node.shard import transactions
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.response_size import (
@@ -101,13 +105,18 @@ class Primary:
                 results.append(too_large())
                 continue
             try:
-                if refusal is None:
+                if isinstance(operation, Transaction):
+                    left = room - used if position else self._shard.max_response_bytes
+                    result, committed = self._transact(operation, refusal, left)
+                    changes += committed
+                    positions += [position] * len(committed)
+                    used += bytes_in(committed)
+                elif refusal is None:
                     result, change = self._apply_one(operation)
                 else:
                     result = self._apply_read_only(operation, refusal)
                 if isinstance(result, CollectionRead):
                     if is_limited and used + result.size > room:
-                        is_full = True
                         raise too_large()
                     if result.copy_ttl_ms is not None and self._ownership.is_first_owner(operation.key):
                         result.owner_epoch = self._ownership.ring_epoch()
@@ -116,10 +125,11 @@ class Primary:
                 used += result_bytes(operation, result)
             except CacheServiceError as error:
                 result = error.without_traceback()
+                is_full = isinstance(error, AnswerTooLarge)
             if change is not None:
                 changes.append(change)
                 positions.append(position)
-            elif self._needs_confirmation(operation, result):
+            elif self._needs_confirmation(operation, result) and positions[-1:] != [position]:
                 unchanged.add(position)
                 for key in keys_of((operation,)):
                     changes.append(self._shard.confirmation(key))
@@ -266,6 +276,18 @@ class Primary:
         if change is None and isinstance(operation, Write):
             shard.block_restore(key)
         return result, change
+
+    def _transact(
+        self, operation: Transaction, refusal: CacheServiceError | None, room: int
+    ) -> tuple[Result, list[Change]]:
+        if operation.writes:
+            if refusal is not None:
+                raise refusal
+            if self._ownership.is_contested:
+                raise _contested()
+            if self._shard.journal is not None:
+                self._shard.journal.check(operation.key)
+        return transactions.execute(self._shard, self._clock, operation, room)
 
     def _apply_read_only(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Executes a read while this node refuses writes; raises `refusal` for other operations.

@@ -195,6 +195,7 @@ class NodeServer:
                 min(settings.max_collection_bytes, settings.max_value_bytes),
                 Compression(store, namespaces, self._training.run_training),
                 self._access.budgets,
+                int(settings.max_value_bytes),
             ),
             clock,
             self._transport,

@@ -17,7 +17,17 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Delete, Get, GetResult, Operation, RenewResult, Result, Set
+from cacheservice.node.operations import (
+    Delete,
+    Get,
+    GetResult,
+    Operation,
+    RenewResult,
+    Result,
+    Set,
+    Transaction,
+    TransactionResult,
+)
 from cacheservice.node.replication.invalidations import InvalidationResult
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
 from cacheservice.node.shard.stats.traffic import CALLER
@@ -48,6 +58,8 @@ __all__ = [
     "RenewResult",
     "Result",
     "Set",
+    "Transaction",
+    "TransactionResult",
     "Writes",
     "resolve",
     "then",

@@ -180,11 +180,7 @@ class Store:
         check_key(key)
         cost = self._cost(key, packed)
         if cost > self.max_bytes and self.evicts:
-            raise EntryTooLarge(
-                f"an entry of {cost:,} bytes does not fit in a store of {self.max_bytes:,} bytes",
-                field="value",
-                bound=f"at most {self.max_bytes} bytes with key and overhead",
-            )
+            raise self._too_large("an entry", cost)
         position: i64 = hash(key)
         segment = self._segments[position >> self._native_shift]
         slot, replaced = segment.table.lookup(key, position)
@@ -218,10 +214,42 @@ class Store:
         if segment.count > MAX_ENTRIES or (segment.depth < self._min_depth and stats.sets >= self._splits_at):
             self._split(segment, _position(key))
 
-    def check_headroom(self, key: str, packed: bytes, replaced: bytes | None) -> None:
-        """Raises NamespaceFull if the entry is larger than `replaced`, and would use the store's headroom."""
+    def make_room_for(self, entries: Sequence[tuple[str, bytes]]) -> None:
+        """Raises like `set` unless it will accept all these keys and packed entries, one after the other."""
+        total = 0
+        for key, packed in entries:
+            # An entry that is to be replaced cannot be counted on if it may be evicted first.
+            replaced = None if self.evicts else self._segments[hash(key) >> self._shift].peek(key, hash(key))
+            total += max(0, self._cost(key, packed) - (0 if replaced is None else self._cost(key, replaced)))
+        if not self.evicts:
+            self._check_growth(entries[0][0], total, self.limit + self.credit)
+        elif total > self.max_bytes:
+            raise self._too_large("a transaction", total)
+        elif self.bytes + total > self.limit + self._max_overdraft():
+            self._make_room(total, self._segments[0], MAX_EVICTIONS)
+            if self.bytes + total > self.limit + self._max_overdraft():
+                raise _overdrawn(self.bytes + total - self.limit)
+
+    def _max_overdraft(self) -> int:
+        return min(MAX_OVERDRAFT, self.max_bytes // 8)
+
+    def _too_large(self, subject: str, cost: int) -> EntryTooLarge:
+        return EntryTooLarge(
+            f"{subject} of {cost:,} bytes does not fit in a store of {self.max_bytes:,} bytes",
+            field="value",
+            bound=f"at most {self.max_bytes} bytes with key and overhead",
+        )
+
+    def check_headroom(self, key: str, packed: bytes, replaced: bytes | None, pending: int = 0) -> int:
+        """Raises NamespaceFull if the entry is larger than `replaced`, and would use the store's headroom.
+
+        Returns by how many bytes it is larger. `pending` bytes count as stored already.
+        """
         growth = self._cost(key, packed) - (0 if replaced is None else self._cost(key, replaced))
-        self._check_growth(key, growth, int(self.max_bytes * (1 - HEADROOM)))
+        if growth <= 0:
+            return 0
+        self._check_growth(key, growth + pending, int(self.max_bytes * (1 - HEADROOM)))
+        return growth
 
     def _check_growth(self, key: str, growth: int, limit: int) -> None:
         if growth > 0 and self.bytes + growth > limit:
@@ -465,11 +493,8 @@ class Store:
                 if over <= 0:
                     break
         overdraft = self.bytes - self.limit
-        if overdraft > min(MAX_OVERDRAFT, self.max_bytes // 8) and extra > before - self.bytes:
-            raise Overloaded(
-                f"the store still has to make room for {overdraft:,} bytes",
-                retry_after_ms=str(RETRY_MS),
-            )
+        if overdraft > self._max_overdraft() and extra > before - self.bytes:
+            raise _overdrawn(overdraft)
         return left
 
     def _fuller(self, segment: Segment) -> Segment:
@@ -489,6 +514,10 @@ class Store:
         span = 1 << HASH_BITS - segment.depth - self._shift
         first = (position >> self._shift) // (2 * span) * 2 * span
         self._segments[first + span : first + 2 * span] = [upper] * span
+
+
+def _overdrawn(size: int) -> Overloaded:
+    return Overloaded(f"the store still has to make room for {size:,} bytes", retry_after_ms=str(RETRY_MS))
 
 
 def _position(key: str) -> int:

@@ -368,6 +368,7 @@ class Operation(_message.Message):
     RENEW_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def get(self) -> _cache_pb2.GetRequest:
         """A read."""
@@ -404,6 +405,10 @@ class Operation(_message.Message):
     def rate_limit(self) -> _cache_pb2.RateLimitRequest:
         """As RateLimit."""
 
+    @_builtins.property
+    def transaction(self) -> Global___Transaction:
+        """Redis commands. KeyOperation has no such field. A node that does not know it returns INVALID_ARGUMENT."""
+
     def __init__(
         self,
         *,
@@ -416,16 +421,127 @@ class Operation(_message.Message):
         renew: _cache_pb2.HeldLease | None = ...,
         collection: _collections_pb2.CollectionOperation | None = ...,
         rate_limit: _cache_pb2.RateLimitRequest | None = ...,
+        transaction: Global___Transaction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renew", "collection", "rate_limit"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renew", "collection", "rate_limit", "transaction"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
 Global___Operation: _TypeAlias = Operation  # noqa: Y015
+
+@_typing.final
+class Transaction(_message.Message):
+    """Redis commands that run atomically on keys with one hash tag."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Command(_message.Message):
+        """One command."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        ARGUMENTS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+            """The command's name, and then its arguments."""
+
+        def __init__(
+            self,
+            *,
+            arguments: _abc.Iterable[_builtins.bytes] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Watched(_message.Message):
+        """A key that must not have changed."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        STATE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        """The key, with the prefix of its database."""
+        state: _builtins.int
+        """Twice the version of its entry or tombstone, plus 1 if it has an unexpired value."""
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            state: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "state", b"state"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    COMMANDS_FIELD_NUMBER: _builtins.int
+    PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    WATCHED_FIELD_NUMBER: _builtins.int
+    protocol_version: _builtins.int
+    """The version of RESP in which the replies are encoded: 2 or 3."""
+    database: _builtins.int
+    """The number of the selected database."""
+    @_builtins.property
+    def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Transaction.Command]:
+        """The commands, in order."""
+
+    @_builtins.property
+    def watched(self) -> _containers.RepeatedCompositeFieldContainer[Global___Transaction.Watched]:
+        """The keys of WATCH."""
+
+    def __init__(
+        self,
+        *,
+        commands: _abc.Iterable[Global___Transaction.Command] | None = ...,
+        protocol_version: _builtins.int = ...,
+        database: _builtins.int = ...,
+        watched: _abc.Iterable[Global___Transaction.Watched] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "database", b"database", "protocol_version", b"protocol_version", "watched", b"watched"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Transaction: _TypeAlias = Transaction  # noqa: Y015
+
+@_typing.final
+class TransactionResult(_message.Message):
+    """The result of a Transaction."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def response(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The reply to each command, and then channels and messages to publish, in turns. Empty if a watched key
+        has changed. For a transaction without commands, the state of each watched key, in decimal.
+        """
+
+    def __init__(
+        self,
+        *,
+        response: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransactionResult: _TypeAlias = TransactionResult  # noqa: Y015
 
 @_typing.final
 class OperationResult(_message.Message):
@@ -442,6 +558,7 @@ class OperationResult(_message.Message):
     RENEWED_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     renewed: _builtins.bool
     """Whether a lease was renewed."""
@@ -478,6 +595,10 @@ class OperationResult(_message.Message):
         """The response to `rate_limit`."""
 
     @_builtins.property
+    def transaction(self) -> Global___TransactionResult:
+        """The result of `transaction`."""
+
+    @_builtins.property
     def error(self) -> _status_pb2.Status:
         """The operation's error."""
 
@@ -493,13 +614,14 @@ class OperationResult(_message.Message):
         renewed: _builtins.bool = ...,
         collection: _collections_pb2.CollectionResult | None = ...,
         rate_limit: _cache_pb2.RateLimitResponse | None = ...,
+        transaction: Global___TransactionResult | None = ...,
         error: _status_pb2.Status | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renewed", "collection", "rate_limit", "error"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renewed", "collection", "rate_limit", "transaction", "error"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -12,6 +12,7 @@ Part: TypeAlias = bytes | Span
 
 SPAN_BYTES: Final = 12
 """Upper estimate of the wire overhead of one span and its insert, in bytes."""
+_MAX_COMPOSED: Final = 2048
 _VIEWED_BYTES: Final = 4096
 """Size of a span from which a memoryview of it is cheaper than a copy."""
 
@@ -45,6 +46,25 @@ class Edit:
                 start, end = part
                 pieces.append(old[start:end] if end - start < _VIEWED_BYTES else memoryview(old)[start:end])
         return b"".join(pieces)
+
+
+def composed(first: list[Part], second: list[Part]) -> list[Part] | None:
+    """Returns the parts of two successive edits in terms of the original value; None if they are too many."""
+    if len(first) * len(second) > _MAX_COMPOSED:
+        return None
+    parts: list[Part] = []
+    for wanted in second:
+        if isinstance(wanted, bytes):
+            parts.append(wanted)
+            continue
+        offset = 0
+        for part in first:
+            size = len(part) if isinstance(part, bytes) else part[1] - part[0]
+            start, end = max(0, wanted[0] - offset), min(size, wanted[1] - offset)
+            if start < end:
+                parts.append(part[start:end] if isinstance(part, bytes) else (part[0] + start, part[0] + end))
+            offset += size
+    return parts
 
 
 class Patch:

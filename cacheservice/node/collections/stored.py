@@ -119,6 +119,11 @@ class StoredCollection:
         return recorded_at > self.now // 1_000 - ID_SECONDS
 
 
+def ids_only_entry(version: int, now: int) -> Entry:
+    """Returns the entry of an emptied collection. It reads as a miss, and is kept until its ids expire."""
+    return Entry(b"", version, now, now, stale_if_error_ms=ID_SECONDS * 1_000, collection=True)
+
+
 _NO_OWN_EXPIRY: Final = 2**48 - 1
 """Value of `load_ms` for a hash in which only fields expire. Replicas accept durations up to 2**48 ms."""
 

@@ -46,6 +46,8 @@ from cacheservice.node.operations import (
     Success,
     Touch,
     TouchResult,
+    Transaction,
+    TransactionResult,
     Write,
     WriteCollection,
     is_idempotent,
@@ -150,6 +152,29 @@ class Completions:
         record = None if history is None else history.records.get(request_id)
         return None if record is None else record.result
 
+    def recall(
+        self, operation: KeyWrite | Transaction, key: str, is_repeatable: bool, now: int
+    ) -> bytes | None:
+        """Returns the key's record of an earlier attempt, or None if the write may be executed.
+
+        Raises OutcomeUnknown if that record may be lost, and Overloaded if there are too many retries.
+        """
+        recorded = self.result(key, operation.request_id)
+        if recorded is not None:
+            self.replayed += key == operation.key
+            return recorded
+        if self.refuses_until:
+            self.admit_write(key, now)
+        first_sent_at = operation.first_sent_at
+        if first_sent_at is not None:
+            if not is_repeatable and first_sent_at <= self.complete_since(key, now):
+                self.refused += 1
+                raise OutcomeUnknown(
+                    "the node cannot tell whether the first attempt of this write was executed"
+                )
+            self.admit_retry(operation, now)
+        return None
+
     def may_be_overtaken(self, keys: list[str], request_ids: Sequence[int]) -> bool:
         """Whether a retry may have overtaken any of these plain writes. `request_ids` is empty if unknown."""
         if self.retried:
@@ -185,7 +210,7 @@ class Completions:
         """Marks earlier completion records as lost, because entries restored from disk come without them."""
         self._lost_until = max(self._lost_until, self._started)
 
-    def admit_retry(self, operation: KeyWrite, now: int) -> None:
+    def admit_retry(self, operation: KeyWrite | Transaction, now: int) -> None:
         """Makes room for the record of a retry. Raises Overloaded if pinned records leave none.
 
         An application's retries may take three quarters of the memory that the others' retries leave. Plain
@@ -405,6 +430,7 @@ _RESULT: Final = Struct("<cQq")
 """The kind of write, the version, and the main number of the result. Some kinds append more."""
 _pack_result: Final = _RESULT.pack
 _RATE_LIMIT: Final = Struct("<?QQ")
+_SIZE: Final = Struct("<I")
 _COLLECTION: Final = Struct("<BI")
 
 
@@ -421,6 +447,9 @@ def pack_result(result: Success) -> bytes:
     if isinstance(result, RateLimitResult):
         more = _RATE_LIMIT.pack(result.allowed, result.retry_after_ms, result.reset_after_ms)
         return _pack_result(b"r", result.version, result.remaining) + more
+    if isinstance(result, TransactionResult):
+        parts = [_SIZE.pack(len(part)) + part for part in result.response]
+        return _pack_result(b"m", 0, len(parts)) + b"".join(parts)
     assert isinstance(result, CollectionWritten)
     response: bytes = result.response.SerializeToString()
     more = _COLLECTION.pack(result.outcome, _type_tag(result.response.__class__))
@@ -456,6 +485,13 @@ def unpack_result(operation: Write, packed: bytes) -> Success:
     if kind == b"r" and isinstance(operation, RateLimit):
         allowed, retry_after_ms, reset_after_ms = _RATE_LIMIT.unpack_from(packed, _RESULT.size)
         return RateLimitResult(allowed, number, retry_after_ms, reset_after_ms, version)
+    if kind == b"m" and isinstance(operation, Transaction):
+        parts, end = [], _RESULT.size
+        for _ in range(number):
+            start = end + _SIZE.size
+            end = start + _SIZE.unpack_from(packed, end)[0]
+            parts.append(packed[start:end])
+        return TransactionResult(parts)
     if kind == b"c" and isinstance(operation, WriteCollection):
         outcome, tag = _COLLECTION.unpack_from(packed, _RESULT.size)
         response = operation.response_type()

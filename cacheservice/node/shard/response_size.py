@@ -14,6 +14,7 @@ from cacheservice.node.operations import (
     Operation,
     ReleaseResult,
     Result,
+    TransactionResult,
     WriteCollection,
 )
 
@@ -54,7 +55,7 @@ def result_bytes(operation: Operation, result: Result) -> int:
     """Returns the approximate size in bytes of the values or elements in an operation's result."""
     if isinstance(result, GetResult):
         return len(result.value)
-    if isinstance(result, CollectionRead):
+    if isinstance(result, (CollectionRead, TransactionResult)):
         return result.size
     if isinstance(result, ReleaseResult) and result.fallback is not None:
         return len(result.fallback.value)

@@ -7,7 +7,7 @@ from random import Random
 from typing import Final, cast
 
 from cacheservice.clock import Clock, HybridLogicalClock
-from cacheservice.errors import InvalidArgument, NamespaceFull, OutcomeUnknown, ResourceExhausted, WrongKind
+from cacheservice.errors import InvalidArgument, NamespaceFull, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Edit, Part, Patch
@@ -21,10 +21,10 @@ from cacheservice.node.collections.encoding import (
 )
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.stored import (
-    ID_SECONDS,
     NO_IDS,
     StoredCollection,
     expire_with_fields,
+    ids_only_entry,
     own_expiry,
     start_of,
 )
@@ -55,16 +55,19 @@ from cacheservice.node.operations import (
     ReadCollection,
     Release,
     ReleaseResult,
+    Renew,
     RenewResult,
     Set,
     SetResult,
     Success,
     Touch,
     TouchResult,
+    Transaction,
     Value,
     Write,
     WriteCollection,
     is_idempotent,
+    is_write,
 )
 from cacheservice.node.rate_limits import Bucket, refill_ms, take_tokens
 from cacheservice.node.shard.changes import ChangeFeed
@@ -134,6 +137,7 @@ class Shard:
         max_collection_bytes: int = MAX_COLLECTION_BYTES,
         compression: Compression | None = None,
         budgets: Budgets | None = None,
+        max_value_bytes: int = MAX_RESPONSE_BYTES,
     ) -> None:
         """`max_response_bytes` limits the size of the values in one response."""
         self.store = store
@@ -155,7 +159,8 @@ class Shard:
         self._versions = HybridLogicalClock(clock)
         self.max_response_bytes = max_response_bytes
         self.max_collection_bytes = max_collection_bytes
-        self._random = random
+        self.max_value_bytes = max_value_bytes
+        self.random = random
         self._node_id = node_id
         self.namespaces = namespaces
         self._has_strict = namespaces.any_strict
@@ -175,7 +180,7 @@ class Shard:
             clock,
             random,
             max_collection_bytes,
-            lambda key, ttl, now: self._expiry_times(key, ttl, 0, now)[0],
+            lambda key, ttl, now: self.expiry_times(key, ttl, 0, now)[0],
         )
         self._hot = HotKeyDetector(clock.now_ms(), lambda key: not namespaces.of(key).is_strict)
         self._hourly_reads = HourlyReads(clock.now_ms())
@@ -275,6 +280,20 @@ class Shard:
             reads.leave_out(omitted)
         return reads
 
+    def read_fresh(self, key: str, now: int) -> bytes | None:
+        """Returns the key's entry as stored, unless it is stale or negative. Counts as a read."""
+        packed = self.store.get(key, now)
+        if packed is not None and _outcome_of(packed, now) is not GetOutcome.HIT:
+            self.store.recount_as_miss(key)
+            packed = None
+        if self._traffic.sampled(1, now):
+            saved_ms = 0 if packed is None or is_collection(packed) else load_ms_of(packed)
+            self._traffic.record((key,), (GetOutcome.HIT if packed else GetOutcome.MISS,), (saved_ms,), now)
+        return packed
+
+    def count_write(self, key: str, is_deletion: bool, now: int) -> None:
+        self._traffic.changed([key], DELETE if is_deletion else WRITE, now)
+
     def traffic(self) -> Mapping[str, TrafficCounters]:
         """Returns the counters of reads, writes and deletions by namespace."""
         return self._traffic.flush(self._clock.now_ms())
@@ -344,6 +363,7 @@ class Shard:
 
         A retry gets the result of its earlier attempt, or raises OutcomeUnknown if that may be lost.
         """
+        assert not isinstance(operation, Transaction)  # See transactions.py.
         if isinstance(operation, Write) and operation.request_id:
             return self._apply_once(operation)
         result, change = self._execute(operation, self._clock.now_ms())
@@ -354,38 +374,28 @@ class Shard:
     def is_repeatable(self, operation: Operation) -> bool:
         """Whether the operation may be executed twice. In a strict namespace, no write may."""
         return is_idempotent(operation) and not (
-            self._has_strict and isinstance(operation, Write) and self.namespaces.of(operation.key).is_strict
+            self._has_strict and is_write(operation) and self.namespaces.of(operation.key).is_strict
         )
 
     def _apply_once(self, operation: KeyWrite) -> tuple[Success, Change | None]:
         key, completions, now = operation.key, self.completions, self._clock.now_ms()
-        recorded = completions.result(key, operation.request_id)
-        if recorded is not None:
-            completions.replayed += 1
-            return unpack_result(operation, recorded), self.confirmation(key)
-        if completions.refuses_until:
-            completions.admit_write(key, now)
         first_sent_at, is_repeatable = operation.first_sent_at, self.is_repeatable(operation)
-        if first_sent_at is not None:
-            if not is_repeatable and first_sent_at <= completions.complete_since(key, now):
-                completions.refused += 1
-                raise OutcomeUnknown(
-                    "the node cannot tell whether the first attempt of this write was executed"
-                )
-            completions.admit_retry(operation, now)
+        recorded = completions.recall(operation, key, is_repeatable, now)
+        if recorded is not None:
+            return unpack_result(operation, recorded), self.confirmation(key)
         result, change = self._execute_write(operation, now)
         if change is None:
             if first_sent_at is None:
                 return result, None
             change = self.confirmation(key)  # The first attempt may still arrive, and must not succeed then.
         if is_repeatable and first_sent_at is None and not isinstance(operation, WriteCollection):
-            _attach(change, completions.unchanged(key, now))
+            change.attach(completions.unchanged(key, now))
         else:
             version = change.version if change.version == self._versions.latest else self._versions.next()
             packed = pack_result(result)
             if first_sent_at is not None:
                 packed = as_retried(packed)
-            _attach(change, completions.add(key, operation.request_id, packed, version, now))
+            change.attach(completions.add(key, operation.request_id, packed, version, now))
         return result, change
 
     def _with_completions(self, changes: list[Change]) -> list[Change]:
@@ -393,10 +403,12 @@ class Shard:
         if histories := self.completions.histories:
             for change in changes:
                 if change.key in histories:
-                    _attach(change, self.completions.unchanged(change.key, self._clock.now_ms()))
+                    change.attach(self.completions.unchanged(change.key, self._clock.now_ms()))
         return changes
 
-    def _execute(self, operation: Operation, now: int) -> tuple[Success, Change | None]:
+    def _execute(
+        self, operation: Get | Release | Renew | ReadCollection | KeyWrite, now: int
+    ) -> tuple[Success, Change | None]:
         if isinstance(operation, Write):
             return self._execute_write(operation, now)
         if isinstance(operation, ReadCollection):
@@ -409,7 +421,7 @@ class Shard:
         return RenewResult(self.leases.renew(operation.key, operation.lease_token, lease_ms)), None
 
     def _execute_write(self, operation: KeyWrite, now: int) -> tuple[Success, Change | None]:
-        self._traffic.changed([operation.key], DELETE if isinstance(operation, Delete) else WRITE, now)
+        self.count_write(operation.key, isinstance(operation, Delete), now)
         if isinstance(operation, WriteCollection):
             return self._collections.write(operation, now)
         if isinstance(operation, Set):
@@ -561,7 +573,7 @@ class Shard:
         entry = unpack(self.compression.decompress(packed)) if packed else None
         if entry is None or entry.absent or not entry.is_fresh(now):
             return TouchResult(False), None
-        expires, _, _ = self._expiry_times(operation.key, operation.ttl_ms, 0, now)
+        expires, _, _ = self.expiry_times(operation.key, operation.ttl_ms, 0, now)
         entry.version, entry.expires = self._versions.next(), expires
         if entry.collection:
             expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, self._clock.wall_ms())
@@ -601,7 +613,7 @@ class Shard:
         value = None if current is None else current.value
         total = added(operation.key, value, operation.initial, operation.delta)
         ttl_ms = 0 if operation.if_present else operation.ttl_ms
-        expires, _, _ = self._expiry_times(operation.key, ttl_ms, 0, now)
+        expires, _, _ = self.expiry_times(operation.key, ttl_ms, 0, now)
         tags = current.tags if current else ()
         entry = Entry(
             str(total).encode(),
@@ -626,7 +638,7 @@ class Shard:
         absent: bool = False,
     ) -> Entry:
         """Returns the entry for a value that is written now; the arguments are those of Set."""
-        expires, stale_ms, stale_if_error_ms = self._expiry_times(
+        expires, stale_ms, stale_if_error_ms = self.expiry_times(
             key, ttl_ms, stale_ms, now, stale_if_error_ms
         )
         if absent:
@@ -639,24 +651,42 @@ class Shard:
         self.check_headroom(key, packed)
         return Change(key, entry.version, self.put(key, entry.version, packed))
 
-    def check_headroom(self, key: str, packed: Packed) -> None:
-        """Raises NamespaceFull if a client's write would grow a strict namespace that is nearly full."""
+    def check_room(self, entries: dict[str, Packed]) -> None:
+        """Raises ResourceExhausted unless a client may write the entries. A lone entry may still fail."""
+        growth = 0
+        for key, packed in entries.items():
+            growth += self.check_headroom(key, packed, growth)
+        if len(entries) > 1:
+            self.make_room(entries)
+
+    def make_room(self, entries: dict[str, Packed]) -> None:
+        """Raises ResourceExhausted unless `put` will accept all entries."""
+        for part in self.store.parts.values():
+            own = [(key, packed) for key, packed in entries.items() if self._part(key) is part]
+            if own:
+                part.make_room_for(own)
+
+    def check_headroom(self, key: str, packed: Packed, pending: int = 0) -> int:
+        """Raises NamespaceFull if a client's write would grow a strict namespace that is nearly full.
+
+        Returns that growth in bytes. `pending` is the growth by other writes that are not stored yet.
+        """
         if self._has_strict and not (part := self._part(key)).evicts:
             current = part.peek(key, self._clock.now_ms())
-            part.check_headroom(
-                key, packed, None if current is None else self.compression.decompress(current)
-            )
+            replaced = None if current is None else self.compression.decompress(current)
+            return part.check_headroom(key, packed, replaced, pending)
+        return 0
 
     def _part(self, key: str) -> Store:
         return self.store.parts[self.store.part_of(key)]
 
-    def _expiry_times(
+    def expiry_times(
         self, key: str, ttl_ms: int, stale_ms: int, now: int, stale_if_error_ms: int = 0
     ) -> tuple[int, int, int]:
         """Applies the namespace's policy to a write; returns (expiry time, stale_ms, stale_if_error_ms)."""
         if not self._has_no_expiry_policy:
             policy = self.namespaces.of(key)
-            ttl_ms = policy.ttl_ms(ttl_ms, self._random.random())
+            ttl_ms = policy.ttl_ms(ttl_ms, self.random.random())
             stale_ms = stale_ms or policy.stale_ms
             stale_if_error_ms = stale_if_error_ms or policy.stale_if_error_ms
         return now + ttl_ms if ttl_ms else 0, stale_ms, stale_if_error_ms
@@ -1136,8 +1166,7 @@ class Collections:
             head = pack(entry)
             packed = Packed(edit.value(head))
         if not size:
-            # Only request ids remain: the entry reads as a miss, and is kept until they expire.
-            head = pack(Entry(b"", version, now, now, stale_if_error_ms=ID_SECONDS * 1_000, collection=True))
+            head = pack(ids_only_entry(version, now))
             packed = Packed(edit.value(head))
         if content_bytes > len(stored.packed) - stored.start or not stored.entry_version:
             # Request ids alone may use the headroom, so that a full queue can be drained.
@@ -1176,12 +1205,6 @@ class Collections:
         return StoredCollection(
             packed, value_start(packed), version_of(packed), wall_ms, self._random, ttl_of(packed, now)
         )
-
-
-def _attach(change: Change, completions: bytes) -> None:
-    change.completions = completions
-    if change.delta is not None:
-        change.delta.completions = completions
 
 
 def _own_expiry(stored: StoredCollection, now: int) -> int:

@@ -66,6 +66,9 @@ def required_rights(operation: Operation) -> Sequence[tuple[Action, str]]:
         case ops.ReadCollection():
             joined = () if operation.join is None else (operation.join.prefix,)
             return [("read", name) for name in (key, *operation.others, *joined)]
+        case ops.Transaction():
+            reads: list[tuple[Action, str]] = [("read", name) for name in operation.reads]
+            return [*reads, *[("write", name) for name in operation.writes]]
         case ops.Set() | ops.Delete() | ops.Touch():
             return (("write", key),)
         case ops.WriteCollection() if isinstance(operation.request, ListPushRequest):

@@ -18,6 +18,7 @@ from cacheservice.node.operations import (
     SetResult,
     Success,
     TouchResult,
+    TransactionResult,
 )
 from cacheservice.node.shard.sweeps import Page
 from cacheservice.server.codecs import collections
@@ -190,6 +191,10 @@ def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, resu
         _fill_rate_limit(message.rate_limit, result)
     elif isinstance(result, ReleaseResult):
         message.release.CopyFrom(release(result))
+    elif isinstance(result, TransactionResult):
+        assert isinstance(message, peer_pb2.OperationResult)
+        message.transaction.SetInParent()
+        message.transaction.response.extend(result.response)
     else:
         message.renewed = result.renewed
 

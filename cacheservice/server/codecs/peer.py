@@ -31,10 +31,14 @@ from cacheservice.node.operations import (
     SetResult,
     Touch,
     TouchResult,
+    Transaction,
+    TransactionResult,
     Write,
     WriteCollection,
 )
 from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.resp.protocol import Error
+from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections, decode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
@@ -103,6 +107,13 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             message.renew.CopyFrom(cache_pb2.HeldLease(key=key, lease_token=lease_token))
         case ReadCollection() | WriteCollection():
             collections.fill_operation(message.collection, operation.request)
+        case Transaction():
+            sent, transaction = operation.request, message.transaction
+            transaction.protocol_version, transaction.database = sent.version, sent.database
+            for args in sent.commands:
+                transaction.commands.add(arguments=args)
+            for watched, version in sent.watched.items():
+                transaction.watched.add(key=watched, state=version)
 
 
 def fill_request_ids(forward: peer_pb2.ForwardRequest, operations: list[Operation]) -> None:
@@ -158,6 +169,8 @@ def result_from_proto(result: peer_pb2.OperationResult) -> Result:
             return RenewResult(result.renewed)
         case "collection":
             return collections.result_from_proto(result.collection)
+        case "transaction":
+            return TransactionResult(list(result.transaction.response))
         case _:
             return from_status(result.error)
 
@@ -217,5 +230,16 @@ def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, b
             return decode.release(request.release)
         case "renew":
             return decode.renew(request.renew)
+        case "transaction" if isinstance(request, peer_pb2.Operation):
+            return _transaction(request.transaction)
         case _:
             raise InvalidArgument.of("operation", "present", "none")
+
+
+def _transaction(request: peer_pb2.Transaction) -> Transaction:
+    commands = [list(command.arguments) or [b""] for command in request.commands]
+    watched = {decode.key_(each.key): each.state for each in request.watched}
+    try:
+        return build(commands, request.protocol_version, request.database, watched)
+    except Error as error:
+        raise InvalidArgument.of("commands", "valid on the key's primary", ascii(error.text)) from None

@@ -27,7 +27,15 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SLOW_SECONDS
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change, Operation, ReadCollection, Result, Set, WriteCollection
+from cacheservice.node.operations import (
+    Change,
+    Operation,
+    ReadCollection,
+    Result,
+    Set,
+    Transaction,
+    WriteCollection,
+)
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.traces import TRACES
@@ -543,6 +551,8 @@ class ForwardRequests:
                 size += len(row.value)
             elif isinstance(row, (ReadCollection, WriteCollection)):
                 size += row.request.ByteSize()
+            elif isinstance(row, Transaction):
+                size += row.request.size()
         caller: str = CALLER.get()
         route = self._routes.get(node_id)
         if route is None or route.caller != caller or route.hops_left != hops_left or route.term != term:

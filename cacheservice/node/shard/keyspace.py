@@ -1,0 +1,243 @@
+"""The shard as a transaction sees it: reads pass through, and writes are staged until the commit."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from cacheservice.clock import Clock
+from cacheservice.errors import InvalidArgument, format_key
+from cacheservice.limits import MAX_TTL_SECONDS
+from cacheservice.node.collections.edit import Edit, Part, composed
+from cacheservice.node.collections.encoding import check_count, check_size, count_in, kind_at, wrong_kind
+from cacheservice.node.collections.stored import NO_IDS, StoredCollection, own_expiry, start_of
+from cacheservice.node.operations import Transaction
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Entry, Packed, unpack, value_start
+
+_MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
+
+
+class Item:
+    """The state of a key within a transaction. It is immutable, so that a write can be undone."""
+
+    __slots__ = ("data", "head", "kind", "parts", "start")
+
+    def __init__(
+        self, kind: str, head: Entry, data: bytes, start: int = 0, parts: list[Part] | None = None
+    ) -> None:
+        self.kind = kind
+        """See `Keyspace.kind`. A missing key may still have the request ids of a collection in `data`."""
+        self.head = head
+        """The entry without its value. A collection's expiry is its own, regardless of its fields."""
+        self.data = data
+        self.start = start
+        """Offset of the value in `data`."""
+        self.parts = parts
+        """For a collection, `data` in terms of the stored entry, from which replicas get a patch."""
+
+
+_MISSING: Final = Item("", Entry(b"", 0, 0), b"")
+
+
+class Keyspace:
+    """Reads and writes the keys that a transaction has declared. Any other key raises InvalidArgument.
+
+    Time stands still. Stale and negative entries count as missing. Times are in milliseconds.
+    """
+
+    def __init__(self, shard: Shard, clock: Clock, operation: Transaction) -> None:
+        self.now = clock.now_ms()
+        self.wall_ms = clock.wall_ms()
+        self.random: Random = shard.random
+        self.max_value_bytes = shard.max_value_bytes
+        self.max_bytes = shard.max_response_bytes
+        """Maximum size of the transaction's response and writes together."""
+        self.staged: dict[str, Item] = {}
+        self._staged_bytes = 0
+        self._undo: dict[str, Item | None] = {}
+        self._stored: dict[str, Item] = {}
+        self._shard = shard
+        self._operation = operation
+
+    def kind(self, key: str) -> str:
+        """Returns value, sorted_set, hash, list or set; "" for a missing key."""
+        return self.item(key).kind
+
+    def version(self, key: str) -> int:
+        """Returns a number that changes when the key is written or expires. Staged writes do not count."""
+        return self._shard.version(key) * 2 + (1 if self.kind(key) else 0)
+
+    def ttl_ms(self, key: str) -> int:
+        """Returns the remaining time to live; 0 if the key is missing or never expires."""
+        item = self.item(key)
+        return item.head.expires - self.now if item.kind and item.head.expires else 0
+
+    def get(self, key: str) -> bytes | None:
+        """Returns the plain value, if any. Raises WrongKind for a collection."""
+        item = self.item(key)
+        if item.kind and item.head.collection:
+            raise wrong_kind(item.kind, "value")
+        return item.data[item.start :] if item.kind else None
+
+    def set(self, key: str, value: bytes, ttl_ms: int = 0, exact: bool = False) -> None:
+        """Replaces the entry, under the namespace's expiry policy.
+
+        The time to live is as in `expire` if it is `exact`, or if the transaction reads the key too.
+        """
+        self.check_value_size(len(value))
+        head = Entry(b"", 0, self.now)
+        if ttl_ms and (exact or key in self._operation.reads):
+            head.expires = self._exact_expiry(key, ttl_ms)
+        else:
+            times = self._shard.expiry_times(key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
+            head.expires, head.stale_ms, head.stale_if_error_ms = times
+        self._stage(key, Item("value", head, value))
+
+    def update(self, key: str, value: bytes) -> None:
+        """Replaces the value, and keeps the time to live and tags of an existing entry."""
+        self.check_value_size(len(value))
+        self._stage(key, Item("value", self._next_head(key, False), value))
+
+    def check_value_size(self, size: int) -> None:
+        """Raises InvalidArgument if a value of `size` bytes would be too large."""
+        if size > self.max_value_bytes:
+            bound = f"at most {self.max_value_bytes} bytes (max_value_bytes of the nodes)"
+            raise InvalidArgument.of("value", bound, str(size))
+
+    def delete(self, key: str) -> bool:
+        """Removes the entry, and returns whether there was one. Voids the key's lease in any case."""
+        existed = bool(self.kind(key))
+        self._stage(key, _MISSING)
+        return existed
+
+    def expire(self, key: str, ttl_ms: int) -> None:
+        """Sets the time to live of an existing key, without jitter or stale periods, as a lock needs it.
+
+        0 stands for the namespace's default. The namespace's maximum, or else ten years, applies.
+        """
+        item = self.item(key)
+        old = item.head
+        expires = self._exact_expiry(key, ttl_ms)
+        head = Entry(b"", 0, old.created, expires, 0, old.load_ms, old.tags, collection=old.collection)
+        self._stage(key, Item(item.kind, head, item.data, item.start, item.parts))
+
+    def collection(self, key: str) -> StoredCollection:
+        """Opens a collection, which is empty if the key is missing. Raises WrongKind for a plain value."""
+        item = self.item(key)
+        if item.kind == "value":
+            raise wrong_kind("value", "collection")
+        return StoredCollection(item.data, item.start, 1, self.wall_ms, self.random, self.ttl_ms(key))
+
+    def edit(self, key: str, edit: Edit) -> None:
+        """Applies an edit of the key's present `collection`. Raises CollectionTooLarge."""
+        check_size(edit.size, self._shard.max_collection_bytes)
+        item, ids = self.item(key), self.collection(key).ids_with(b"")
+        if not (ids or edit.parts):
+            self._stage(key, _MISSING)
+            return
+        parts: list[Part] = [*ids, *edit.parts] if ids else [NO_IDS, *edit.parts]
+        data = Edit(item.data, parts).value()
+        check_count(count_in(data, start_of(data, 0)))
+        delta = None if item.parts is None else composed(item.parts, parts)
+        self._stage(key, Item(self._kind_of(data, 0), self._next_head(key, True), data, 0, delta))
+
+    def dump(self, key: str) -> Entry | None:
+        """Returns the key's entry for `restore`, with a collection in its encoding."""
+        item = self.item(key)
+        if not item.kind:
+            return None
+        head = item.head
+        value = item.data[start_of(item.data, item.start) if head.collection else item.start :]
+        return Entry(value, 0, self.now, head.expires, tags=head.tags, collection=head.collection)
+
+    def restore(self, key: str, entry: Entry) -> None:
+        """Replaces the key's entry by one from `dump`. The time to live is as in `expire`."""
+        self.check_value_size(len(entry.value))
+        expires = self._exact_expiry(key, entry.expires - self.now if entry.expires else 0)
+        head = Entry(b"", 0, self.now, expires, tags=entry.tags, collection=entry.collection)
+        if entry.collection:
+            check_size(len(entry.value), self._shard.max_collection_bytes)
+            data = NO_IDS + entry.value
+            kind = self._kind_of(data, 0)
+            self._stage(key, Item(kind, head, data) if kind else _MISSING)
+        else:
+            self._stage(key, Item("value", head, entry.value))
+
+    def savepoint(self) -> dict[str, Item | None]:
+        """Begins a nested transaction. Pass the result to `release` at its end."""
+        outer, self._undo = self._undo, {}
+        return outer
+
+    def roll_back(self) -> None:
+        """Undoes the writes since the innermost savepoint."""
+        for key, item in self._undo.items():
+            self._staged_bytes -= len(self.staged.pop(key).data)
+            if item is not None:
+                self.staged[key] = item
+                self._staged_bytes += len(item.data)
+        self._undo = {}
+
+    def release(self, outer: dict[str, Item | None]) -> None:
+        """Ends the innermost savepoint."""
+        for key, item in self._undo.items():
+            outer.setdefault(key, item)
+        self._undo = outer
+
+    def check_size(self, response_bytes: int) -> None:
+        """Raises InvalidArgument if such a response and the staged writes exceed one message."""
+        if response_bytes + self._staged_bytes > self.max_bytes:
+            raise transaction_too_large(response_bytes + self._staged_bytes, self.max_bytes)
+
+    def item(self, key: str) -> Item:
+        item = self.staged.get(key) or self._stored.get(key)
+        if item is None:
+            item = self._stored[key] = self._load(key)
+        return item
+
+    def _load(self, key: str) -> Item:
+        shard, now = self._shard, self.now
+        if key in self._operation.writes:
+            packed = shard.store.peek(key, now)
+        elif key in self._operation.reads:
+            packed = shard.read_fresh(key, now)
+        else:
+            raise InvalidArgument.of("key", "one that the transaction has declared", format_key(key))
+        if packed is None:
+            return _MISSING
+        data = shard.compression.decompress(packed)
+        start = value_start(data)
+        head = unpack(Packed(data[:start]))
+        if head.collection:
+            head.expires, head.load_ms = own_expiry(head.expires, head.load_ms), 0
+            return Item(self._kind_of(data, start), head, data, start, [(0, len(data))])
+        return Item("value", head, data, start) if head.is_fresh(now) and not head.absent else _MISSING
+
+    def _stage(self, key: str, item: Item) -> None:
+        if key not in self._operation.writes:
+            raise InvalidArgument.of("key", "one that the transaction may write", format_key(key))
+        previous = self.staged.get(key)
+        growth = len(item.data) - (0 if previous is None else len(previous.data))
+        self.check_size(growth)
+        self._staged_bytes += growth
+        self._undo.setdefault(key, previous)
+        self.staged[key] = item
+
+    def _kind_of(self, data: bytes, start: int) -> str:
+        stored = StoredCollection(data, start, 1, self.wall_ms, self.random)
+        return kind_at(data, stored.start) if stored.version else ""
+
+    def _next_head(self, key: str, collection: bool) -> Entry:
+        item = self.item(key)
+        expires = item.head.expires if item.kind else self._shard.expiry_times(key, 0, 0, self.now)[0]
+        tags = item.head.tags if item.kind else ()
+        return Entry(b"", 0, self.now, expires, tags=tags, collection=collection)
+
+    def _exact_expiry(self, key: str, ttl_ms: int) -> int:
+        ttl_ms = self._shard.namespaces.of(key).ttl_ms(min(ttl_ms, _MAX_TTL_MS), 0.0)
+        return self.now + ttl_ms if ttl_ms else 0
+
+
+def transaction_too_large(size: int, max_bytes: int) -> InvalidArgument:
+    bound = f"at most {max_bytes} bytes (max_message_bytes of the nodes)"
+    return InvalidArgument.of("a transaction's response and writes", bound, str(size))

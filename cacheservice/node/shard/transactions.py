@@ -1,0 +1,120 @@
+"""Executes transactions on their primary: runs the function, and then stores all of its writes or none.
+
+The changes of a transaction share one version, and reach each replica in one message. Each of its keys gets a
+completion record, so a retry is executed only if no key may have seen an earlier attempt.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.clock import Clock
+from cacheservice.errors import InvalidArgument, OutcomeUnknown, format_key
+from cacheservice.node.collections.edit import Patch, composed
+from cacheservice.node.collections.stored import expire_with_fields, ids_only_entry, start_of
+from cacheservice.node.operations import Change, Success, Transaction, TransactionResult
+from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
+from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
+from cacheservice.node.shard.response_size import ROW_BYTES, too_large
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Packed, pack, value_start, version_of
+
+_NO_RESPONSE: Final = pack_result(TransactionResult([]))
+
+
+def execute(shard: Shard, clock: Clock, operation: Transaction, room: int) -> tuple[Success, list[Change]]:
+    """Returns the result and the changes to commit. If it raises, nothing has changed.
+
+    Raises AnswerTooLarge if the two exceed `room` bytes, but would fit into a message of their own.
+    """
+    _check_guarantees(shard, operation)
+    keyspace = Keyspace(shard, clock, operation)
+    if operation.request_id and (recorded := _recorded(shard, operation, keyspace.now)) is not None:
+        return recorded, [shard.confirmation(key) for key in operation.keys]
+    result = TransactionResult(operation.run(keyspace))
+    size = result.size + sum([ROW_BYTES + len(key) + len(item.data) for key, item in keyspace.staged.items()])
+    if size > room:
+        raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
+    return result, _commit(shard, operation, keyspace, result) if operation.writes else []
+
+
+def _check_guarantees(shard: Shard, operation: Transaction) -> None:
+    """Refuses keys whose holders may differ in spite of their common hash tag."""
+    for key in operation.keys[1:]:
+        if shard.namespaces.of(key).guarantee is not shard.namespaces.of(operation.key).guarantee:
+            bound = "in namespaces with the same consistency and journal"
+            raise InvalidArgument.of("keys", bound, f"{format_key(operation.key)} and {format_key(key)}")
+
+
+def _recorded(shard: Shard, operation: Transaction, now: int) -> Success | None:
+    """Returns the result of an earlier attempt, or None if this one may be executed."""
+    records = [shard.completions.recall(operation, key, False, now) for key in operation.keys]
+    results = [unpack_result(operation, record) for record in records if record is not None]
+    if 0 < len(results) < len(operation.keys):
+        raise OutcomeUnknown("another attempt of this transaction came first, and its result is lost")
+    return results[0] if results else None
+
+
+def _commit(
+    shard: Shard, operation: Transaction, keyspace: Keyspace, result: TransactionResult
+) -> list[Change]:
+    """Stores the staged writes. Returns a change for every key; replicas confirm the unchanged ones."""
+    staged, now, version = keyspace.staged, keyspace.now, shard.next_version()
+    # A write that found no entry may still outdate a load in progress, or a copy in a near cache.
+    missed = [key for key in operation.writes if key not in staged and not keyspace.kind(key)]
+    for key in missed:
+        if shard.leases.is_held(key):
+            staged[key] = keyspace.item(key)
+    entries = {
+        key: _packed(item, version, keyspace) for key, item in staged.items() if item.kind or item.data
+    }
+    shard.check_room(entries)
+    changes: list[Change] = []
+    for key in operation.keys:
+        if key in entries:
+            # A replica that cannot use a patch would lack a part of the transaction until it is resent.
+            is_alone = shard.makes_deltas and len(operation.keys) == 1
+            delta = _delta(shard, key, staged[key], entries[key], now) if is_alone else None
+            changes.append(Change(key, version, shard.put(key, version, entries[key]), delta=delta))
+        elif key in staged:
+            shard.remove(key, version)
+            changes.append(Change(key, version, None))
+        else:
+            shard.block_restore(key)
+            changes.append(shard.confirmation(key))
+        if key in operation.writes:
+            shard.count_write(key, key in staged and key not in entries, now)
+    for key in missed:
+        if key not in staged:
+            shard.changes.key_changed(key, version)
+    is_retry = operation.first_sent_at is not None
+    for change in changes:
+        if operation.request_id and (staged or is_retry):
+            record = pack_result(result) if change.key == operation.key else _NO_RESPONSE
+            record = as_retried(record) if is_retry else record
+            change.attach(shard.completions.add(change.key, operation.request_id, record, version, now))
+        else:
+            change.attach(shard.completions.unchanged(change.key, now))
+    return changes
+
+
+def _packed(item: Item, version: int, keyspace: Keyspace) -> Packed:
+    head, end = item.head, len(item.data)
+    head.version = version
+    if not item.kind:
+        head, end = ids_only_entry(version, keyspace.now), start_of(item.data, item.start)
+    elif head.collection:
+        expire_with_fields(head, item.data, start_of(item.data, item.start), keyspace.now, keyspace.wall_ms)
+    return Packed(pack(head) + item.data[item.start : end])
+
+
+def _delta(shard: Shard, key: str, item: Item, packed: Packed, now: int) -> Change | None:
+    """Returns the change as a patch of the stored collection, if that halves its size."""
+    if item.parts is None or not item.kind:
+        return None
+    base, parts = shard.store.peek(key, now), composed(item.parts, [(item.start, len(item.data))])
+    if base is None or parts is None:
+        return None
+    patch, start = Patch.of(version_of(base), parts, value_start(base)), value_start(packed)
+    is_small = patch.size < (len(packed) - start) // 2
+    return Change(key, version_of(packed), Packed(packed[:start]), patch) if is_small else None

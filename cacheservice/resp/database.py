@@ -1,0 +1,127 @@
+"""Redis's numbered databases, and the view that a command has of one.
+
+Database 0 has the same keys as the gRPC API. Database N has those with the prefix "@dbN:", so it is the
+namespace "@dbN". A name in database 0 that begins with "@db" is escaped, to keep the databases apart.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Final
+
+from cacheservice.errors import CacheServiceError, NamespaceFull, PermissionDenied, WrongKind
+from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.names import RESERVED, prefix_to_text, to_bytes, to_text
+from cacheservice.node.collections.edit import Edit
+from cacheservice.node.collections.stored import StoredCollection
+from cacheservice.node.shard.keyspace import Keyspace
+from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Error, Reply
+from cacheservice.resp.table import lookup
+
+DATABASES: Final = 16
+WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+_MARK: Final = "@db"
+_ESCAPED_MARK: Final = _MARK + RESERVED
+
+
+def key_of(number: int, name: bytes) -> str:
+    """Returns the key for a name in a database. Raises Error if it is too long."""
+    key = _qualified(number, to_text(name[: MAX_KEY_BYTES + 1]))
+    if len(key) > MAX_KEY_BYTES // 4 and len(key.encode()) > MAX_KEY_BYTES:
+        size = max(len(name), len(key.encode()))
+        raise Error(f"ERR key must be at most {MAX_KEY_BYTES} bytes, got {size} bytes")
+    return key
+
+
+def prefix_of(number: int, start: bytes = b"") -> str:
+    """Returns a prefix of the keys whose names begin with `start`. Other keys may have it too."""
+    return _qualified(number, prefix_to_text(start))
+
+
+def name_of(number: int, key: str) -> bytes | None:
+    """Returns the name of a key in a database; None if the key belongs to another one."""
+    if number:
+        prefix = _qualified(number, "")
+        return to_bytes(key[len(prefix) :]) if key.startswith(prefix) else None
+    if key.startswith(_ESCAPED_MARK):
+        return to_bytes(_MARK + key[len(_ESCAPED_MARK) :])
+    return None if key.startswith(_MARK) else to_bytes(key)
+
+
+def _qualified(number: int, text: str) -> str:
+    if number:
+        return f"{_MARK}{number}:{text}"
+    return _ESCAPED_MARK + text[len(_MARK) :] if text.startswith(_MARK) else text
+
+
+def error_reply(error: CacheServiceError) -> Error:
+    """Converts a node's error to a reply, with Redis's code if it has one."""
+    if isinstance(error, WrongKind):
+        return Error(WRONG_TYPE)
+    if isinstance(error, PermissionDenied):
+        return Error(f"NOPERM {error.message}")
+    return Error(f"{'OOM' if isinstance(error, NamespaceFull) else 'ERR'} {error.message}")
+
+
+class Database:
+    """One database within a transaction. `Keyspace` describes the methods that take a key's name."""
+
+    def __init__(self, keyspace: Keyspace, number: int, version: int) -> None:
+        self.keyspace = keyspace
+        self.number = number
+        self.version = version
+        """The connection's version of the protocol: 2 or 3."""
+        self.wall_ms: int = keyspace.wall_ms
+        self.random: Random = keyspace.random
+        self.messages: list[bytes] = []
+        """Channels and messages in turns, which the front end publishes after the commit."""
+        self._message_bytes = 0
+
+    def call(self, args: list[bytes]) -> Reply:
+        """Runs a command. If it raises, undoes its writes and messages, and returns the error."""
+        savepoint, published = self.keyspace.savepoint(), len(self.messages)
+        try:
+            return lookup(args).run(self, args)
+        except (Error, CacheServiceError) as error:
+            self.keyspace.roll_back()
+            del self.messages[published:]
+            return Error(error.text) if isinstance(error, Error) else error_reply(error)
+        finally:
+            self.keyspace.release(savepoint)
+
+    def key(self, name: bytes) -> str:
+        return key_of(self.number, name)
+
+    def kind(self, name: bytes) -> str:
+        return self.keyspace.kind(self.key(name))
+
+    def ttl_ms(self, name: bytes) -> int:
+        return self.keyspace.ttl_ms(self.key(name))
+
+    def get(self, name: bytes) -> bytes | None:
+        return self.keyspace.get(self.key(name))
+
+    def set(self, name: bytes, value: bytes, ttl_ms: int = 0, exact: bool = False) -> None:
+        self.keyspace.set(self.key(name), value, ttl_ms, exact)
+
+    def update(self, name: bytes, value: bytes) -> None:
+        self.keyspace.update(self.key(name), value)
+
+    def delete(self, name: bytes) -> bool:
+        return self.keyspace.delete(self.key(name))
+
+    def expire(self, name: bytes, ttl_ms: int) -> None:
+        self.keyspace.expire(self.key(name), ttl_ms)
+
+    def collection(self, name: bytes) -> StoredCollection:
+        return self.keyspace.collection(self.key(name))
+
+    def edit(self, name: bytes, edit: Edit | None) -> None:
+        if edit is not None:
+            self.keyspace.edit(self.key(name), edit)
+
+    def publish(self, channel: bytes, message: bytes) -> None:
+        """Has a message published once the transaction has committed."""
+        self._message_bytes += len(channel) + len(message) + 2 * ARGUMENT_OVERHEAD
+        self.keyspace.check_size(self._message_bytes)
+        self.messages += [channel, message]

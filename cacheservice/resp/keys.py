@@ -1,0 +1,144 @@
+"""Commands for keys of any type, and for their expiry."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.resp.database import Database
+from cacheservice.resp.protocol import OK, Error, Reply, Status
+from cacheservice.resp.table import ALL, FIRST, MAX_INTEGER, SYNTAX, command, integer, shown
+
+TYPE_NAMES: Final = {
+    "": "none",
+    "value": "string",
+    "sorted_set": "zset",
+    "hash": "hash",
+    "list": "list",
+    "set": "set",
+}
+"""Redis's name for each `Keyspace.kind`."""
+NOT_ATOMIC: Final = "Atomic only for keys with one hash tag."
+NO_SUCH_KEY: Final = "ERR no such key"
+_CAPPED: Final = "A time to live is cut to the namespace's maximum, or to ten years."
+_DRIFTS: Final = "May be off by milliseconds: nodes keep the remaining time, not the date."
+_UNITS: Final = {b"expire": b"ex", b"pexpire": b"px", b"expireat": b"exat", b"pexpireat": b"pxat"}
+
+
+@command("del", -2, writes=ALL, differences=NOT_ATOMIC)
+@command("unlink", -2, writes=ALL, differences=NOT_ATOMIC)
+def delete(db: Database, args: list[bytes]) -> Reply:
+    return len([name for name in args[1:] if db.delete(name)])
+
+
+@command("exists", -2, reads=ALL, differences=NOT_ATOMIC)
+@command("touch", -2, reads=ALL, differences=NOT_ATOMIC)
+def exists(db: Database, args: list[bytes]) -> Reply:
+    return len([name for name in args[1:] if db.kind(name)])
+
+
+@command("type", 2, reads=FIRST)
+def type_(db: Database, args: list[bytes]) -> Reply:
+    return Status(TYPE_NAMES[db.kind(args[1])])
+
+
+@command("rename", 3, reads=FIRST, writes=ALL, differences=NOT_ATOMIC)
+@command("renamenx", 3, reads=FIRST, writes=ALL, differences="The keys must have one hash tag.")
+def rename(db: Database, args: list[bytes]) -> Reply:
+    entry, replaces = db.keyspace.dump(db.key(args[1])), args[0].lower() == b"rename"
+    if entry is None:
+        raise Error(NO_SUCH_KEY)
+    if not replaces and db.kind(args[2]):
+        return 0
+    if args[1] != args[2]:
+        db.delete(args[1])
+        db.keyspace.restore(db.key(args[2]), entry)
+    return OK if replaces else 1
+
+
+@command("copy", -3, reads=FIRST, writes=slice(2, 3), differences=f"{NOT_ATOMIC} No other `DB`.")
+def copy(db: Database, args: list[bytes]) -> Reply:
+    replaces = copy_replaces(args, db.number)
+    if args[1] == args[2]:
+        raise Error("ERR source and destination objects are the same")
+    entry = db.keyspace.dump(db.key(args[1]))
+    if entry is None or (db.kind(args[2]) and not replaces):
+        return 0
+    db.keyspace.restore(db.key(args[2]), entry)
+    return 1
+
+
+def copy_replaces(args: list[bytes], database: int) -> bool:
+    """Checks the options of COPY, and returns whether REPLACE is among them."""
+    options = [arg.lower() for arg in args[3:]]
+    rest = iter(options)
+    for option in rest:
+        if option == b"db" and (number := next(rest, None)) is not None:
+            if integer(number) != database:
+                raise Error("ERR Copying to another database is not supported")
+        elif option != b"replace":
+            raise Error(SYNTAX)
+    return b"replace" in options
+
+
+@command("expire", -3, writes=FIRST, differences=_CAPPED)
+@command("pexpire", -3, writes=FIRST, differences=_CAPPED)
+@command("expireat", -3, writes=FIRST, differences=_CAPPED)
+@command("pexpireat", -3, writes=FIRST, differences=_CAPPED)
+def expire(db: Database, args: list[bytes]) -> Reply:
+    conditions = _expiry_conditions(args[3:])
+    ttl_ms = time_to_live(db, args[0], _UNITS[args[0].lower()], integer(args[2]))
+    current = db.ttl_ms(args[1])
+    if (
+        not db.kind(args[1])
+        or (b"nx" if current else b"xx") in conditions
+        or (b"gt" in conditions and not 0 < current < ttl_ms)
+        or (b"lt" in conditions and 0 < current <= ttl_ms)
+    ):
+        return 0
+    if ttl_ms > 0:
+        db.expire(args[1], ttl_ms)
+    else:
+        db.delete(args[1])
+    return 1
+
+
+def _expiry_conditions(options: list[bytes]) -> set[bytes]:
+    for option in options:
+        if option.lower() not in (b"nx", b"xx", b"gt", b"lt"):
+            raise Error(f"ERR Unsupported option {shown(option)}")
+    conditions = {option.lower() for option in options}
+    if b"nx" in conditions and len(conditions) > 1:
+        raise Error("ERR NX and XX, GT or LT options at the same time are not compatible")
+    if b"gt" in conditions and b"lt" in conditions:
+        raise Error("ERR GT and LT options at the same time are not compatible")
+    return conditions
+
+
+def time_to_live(db: Database, name: bytes, unit: bytes, time: int, minimum: int = -MAX_INTEGER - 1) -> int:
+    """Converts the time of command `name`, in `unit` ex, px, exat or pxat, to milliseconds from now."""
+    time_ms = time * 1_000 if unit.startswith(b"e") else time
+    ttl_ms = time_ms - db.wall_ms if unit.endswith(b"at") else time_ms
+    if time_ms < minimum or db.wall_ms + ttl_ms > MAX_INTEGER:
+        raise Error(f"ERR invalid expire time in '{name.lower().decode()}' command")
+    return ttl_ms
+
+
+@command("ttl", 2, reads=FIRST)
+@command("pttl", 2, reads=FIRST)
+@command("expiretime", 2, reads=FIRST)
+@command("pexpiretime", 2, reads=FIRST, differences=_DRIFTS)
+def ttl(db: Database, args: list[bytes]) -> Reply:
+    name, time_ms = args[0].lower(), db.ttl_ms(args[1])
+    if not time_ms:
+        return -1 if db.kind(args[1]) else -2
+    if name.endswith(b"time"):
+        time_ms += db.wall_ms
+    return time_ms if name.startswith(b"p") else (time_ms + 500) // 1_000
+
+
+@command("persist", 2, writes=FIRST, differences="A namespace's default or maximum time to live applies.")
+def persist(db: Database, args: list[bytes]) -> Reply:
+    if not db.ttl_ms(args[1]):
+        return 0
+    db.expire(args[1], 0)
+    return 1

@@ -1,0 +1,221 @@
+"""Commands for plain values and counters."""
+
+from __future__ import annotations
+
+import re
+from decimal import Context, Decimal
+from typing import Final
+
+from cacheservice.resp.database import Database
+from cacheservice.resp.keys import NOT_ATOMIC, persist, time_to_live
+from cacheservice.resp.protocol import OK, Error, Reply
+from cacheservice.resp.table import ALL, FIRST, MAX_INTEGER, SYNTAX, command, integer, wrong_arity
+
+_TIMES: Final = [b"ex", b"px", b"exat", b"pxat"]
+_GETEX_OPTIONS: Final = dict.fromkeys([*_TIMES, b"persist"], "expiry")
+_SET_OPTIONS: Final = {
+    **dict.fromkeys([*_TIMES, b"keepttl"], "expiry"),
+    **dict.fromkeys([b"nx", b"xx", b"ifeq"], "condition"),
+    b"get": "get",
+}
+"""The group of each option. Options of one group exclude each other."""
+_UNSET: Final = (b"", b"")
+_FLOAT: Final = re.compile(rb"[-+]?((\d++\.?\d*+|\.\d++)(e[-+]?\d{1,4})?|inf|infinity)", re.IGNORECASE)
+_MAX_FLOAT_BYTES: Final = 5 * 1024
+_LONG_DOUBLE: Final = Context(prec=34, Emax=4931, traps=[])
+
+
+@command("get", 2, reads=FIRST)
+def get(db: Database, args: list[bytes]) -> Reply:
+    return db.get(args[1])
+
+
+@command("mget", -2, reads=ALL, differences=NOT_ATOMIC)
+def mget(db: Database, args: list[bytes]) -> Reply:
+    values: list[bytes | None] = []
+    size = 0
+    for name in args[1:]:
+        values.append(db.get(name) if db.kind(name) == "value" else None)
+        size += len(values[-1] or b"")
+        db.keyspace.check_size(size)
+    return values
+
+
+def _read_by_set(args: list[bytes]) -> list[bytes]:
+    return args[1:2] if any(arg.lower() in (b"get", b"ifeq") for arg in args[3:]) else []
+
+
+@command("set", -3, reads=_read_by_set, writes=FIRST, differences="No `IFNE`, `IFDEQ` or `IFDNE`.")
+def set_(db: Database, args: list[bytes]) -> Reply:
+    name, options = args[1], _options(args[3:], _SET_OPTIONS)
+    condition, expected = options.get("condition", _UNSET)
+    expiry, time = options.get("expiry", _UNSET)
+    ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in _TIMES else 0
+    old = db.get(name) if "get" in options or condition == b"ifeq" else None
+    if condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected):
+        return old if "get" in options else None
+    if expiry == b"keepttl":
+        db.update(name, args[2])
+    elif expiry and ttl_ms <= 0:
+        db.delete(name)
+    else:
+        db.set(name, args[2], ttl_ms, exact=bool(condition))
+    return old if "get" in options else OK
+
+
+def _options(args: list[bytes], groups: dict[bytes, str]) -> dict[str, tuple[bytes, bytes]]:
+    """Returns the given option of each group, with its argument if it takes one."""
+    options: dict[str, tuple[bytes, bytes]] = {}
+    rest = iter(args)
+    for arg in rest:
+        option = arg.lower()
+        group = groups.get(option)
+        value = next(rest, None) if option in _TIMES or option == b"ifeq" else b""
+        if group is None or value is None or (group in options and options[group][0] != option):
+            raise Error(SYNTAX)
+        options[group] = option, value
+    return options
+
+
+@command("setex", 4, writes=FIRST)
+@command("psetex", 4, writes=FIRST)
+def setex(db: Database, args: list[bytes]) -> Reply:
+    unit = b"ex" if args[0].lower() == b"setex" else b"px"
+    db.set(args[1], args[3], time_to_live(db, args[0], unit, integer(args[2]), 1))
+    return OK
+
+
+@command("mset", -3, writes=slice(1, None, 2), differences=NOT_ATOMIC)
+def mset(db: Database, args: list[bytes]) -> Reply:
+    if len(args) % 2 == 0:
+        raise wrong_arity(args[0].lower().decode())
+    for at in range(1, len(args), 2):
+        db.set(args[at], args[at + 1])
+    return OK
+
+
+@command("setnx", 3, writes=FIRST)
+@command("msetnx", -3, writes=slice(1, None, 2), differences="The keys must have one hash tag.")
+def msetnx(db: Database, args: list[bytes]) -> Reply:
+    if len(args) % 2 and any(db.kind(name) for name in args[1::2]):
+        return 0
+    mset(db, args)
+    return 1
+
+
+@command("getset", 3, reads=FIRST, writes=FIRST)
+def getset(db: Database, args: list[bytes]) -> Reply:
+    old = db.get(args[1])
+    db.set(args[1], args[2])
+    return old
+
+
+@command("getdel", 2, reads=FIRST, writes=FIRST)
+def getdel(db: Database, args: list[bytes]) -> Reply:
+    old = db.get(args[1])
+    db.delete(args[1])
+    return old
+
+
+@command("delifeq", 3, reads=FIRST, writes=FIRST)
+def delifeq(db: Database, args: list[bytes]) -> Reply:
+    return 1 if db.get(args[1]) == args[2] and db.delete(args[1]) else 0
+
+
+@command("getex", -2, reads=FIRST, writes=FIRST)
+def getex(db: Database, args: list[bytes]) -> Reply:
+    expiry, time = _options(args[2:], _GETEX_OPTIONS).get("expiry", _UNSET)
+    ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in _TIMES else 0
+    value = db.get(args[1])
+    if value is None or not expiry:
+        return value
+    if expiry == b"persist":
+        persist(db, args)
+    elif ttl_ms > 0:
+        db.expire(args[1], ttl_ms)
+    else:
+        db.delete(args[1])
+    return value
+
+
+@command("strlen", 2, reads=FIRST)
+def strlen(db: Database, args: list[bytes]) -> Reply:
+    return len(db.get(args[1]) or b"")
+
+
+@command("append", 3, writes=FIRST)
+def append(db: Database, args: list[bytes]) -> Reply:
+    value = (db.get(args[1]) or b"") + args[2]
+    db.update(args[1], value)
+    return len(value)
+
+
+@command("getrange", 4, reads=FIRST)
+@command("substr", 4, reads=FIRST)
+def getrange(db: Database, args: list[bytes]) -> Reply:
+    start, end = integer(args[2]), integer(args[3])
+    value = db.get(args[1]) or b""
+    if end < start < 0:
+        return b""
+    first, last = [max(0, at + len(value)) if at < 0 else min(at, len(value)) for at in (start, end)]
+    return value[first : last + 1]
+
+
+@command("setrange", 4, writes=FIRST)
+def setrange(db: Database, args: list[bytes]) -> Reply:
+    offset, part = integer(args[2]), args[3]
+    if offset < 0:
+        raise Error("ERR offset is out of range")
+    value = db.get(args[1]) or b""
+    if part:
+        db.keyspace.check_value_size(offset + len(part))
+        value = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
+        db.update(args[1], value)
+    return len(value)
+
+
+@command("incr", 2, reads=FIRST, writes=FIRST)
+@command("decr", 2, reads=FIRST, writes=FIRST)
+@command("incrby", 3, reads=FIRST, writes=FIRST)
+@command("decrby", 3, reads=FIRST, writes=FIRST)
+def incr(db: Database, args: list[bytes]) -> Reply:
+    delta = integer(args[2]) if args[2:] else 1
+    if args[0].lower().startswith(b"decr"):
+        delta = -delta
+        if delta > MAX_INTEGER:
+            raise Error("ERR decrement would overflow")
+    value = db.get(args[1])
+    total = delta if value is None else integer(value) + delta
+    if not -MAX_INTEGER - 1 <= total <= MAX_INTEGER:
+        raise Error("ERR increment or decrement would overflow")
+    db.update(args[1], b"%d" % total)
+    return total
+
+
+@command(
+    "incrbyfloat",
+    3,
+    reads=FIRST,
+    writes=FIRST,
+    differences="Adds in decimal: 1000.1 does not become 1000.09999999999999998. No hexadecimal numbers.",
+)
+def incrbyfloat(db: Database, args: list[bytes]) -> Reply:
+    value = db.get(args[1])
+    total = decimal_sum(decimal(b"0" if value is None else value), decimal(args[2]))
+    db.update(args[1], total)
+    return total
+
+
+def decimal(arg: bytes, error: str = "ERR value is not a valid float") -> Decimal:
+    """Parses an operand of INCRBYFLOAT, which may be infinite."""
+    if len(arg) >= _MAX_FLOAT_BYTES or not _FLOAT.fullmatch(arg):
+        raise Error(error)
+    return Decimal(arg.decode())
+
+
+def decimal_sum(first: Decimal, second: Decimal) -> bytes:
+    """Returns the sum as INCRBYFLOAT stores it: without an exponent, and with up to 17 decimal places."""
+    total = _LONG_DOUBLE.add(first, second)
+    if not total.is_finite():
+        raise Error("ERR increment would produce NaN or Infinity")
+    return format(total, "z.17f").rstrip("0").rstrip(".").encode()

@@ -1,0 +1,98 @@
+"""The table of the commands that work on keys, and helpers to parse their arguments."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias, TypeVar
+
+from cacheservice.resp.protocol import Error, Reply
+
+Keys: TypeAlias = slice | Callable[[list[bytes]], list[bytes]]
+"""Selects key names from a command's arguments, of which the command's name is the first."""
+Run = TypeVar("Run", bound=Callable[[Any, list[bytes]], Reply])
+
+NONE: Final = slice(0, 0)
+FIRST: Final = slice(1, 2)
+ALL: Final = slice(1, None)
+
+SYNTAX: Final = "ERR syntax error"
+NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
+MAX_INTEGER: Final = 2**63 - 1
+_INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_SHOWN_BYTES: Final = 128
+
+
+class Command:
+    """A command that runs on the primary of its keys. `command` describes the fields."""
+
+    def __init__(
+        self,
+        name: str,
+        arity: int,
+        reads: Keys,
+        writes: Keys,
+        differences: str,
+        run: Callable[[Any, list[bytes]], Reply],
+    ) -> None:
+        self.name = name
+        self.arity = arity
+        self.reads = reads
+        self.writes = writes
+        self.differences = differences
+        self.run = run
+
+
+COMMANDS: Final[dict[bytes, Command]] = {}
+"""The commands by their names in lower case. It is complete once `resp.transaction` is imported."""
+
+
+def command(
+    name: str, arity: int, *, reads: Keys = NONE, writes: Keys = NONE, differences: str = ""
+) -> Callable[[Run], Run]:
+    """Registers a function of a `Database` and the arguments. If it raises, its writes are undone.
+
+    `arity` counts the name too; -N means at least N. `reads` and `writes` are the keys that need these
+    rights. The right to write suffices to learn whether a key exists, and its type and size.
+    `differences` from Redis appear in the reference.
+    """
+
+    def register(run: Run) -> Run:
+        COMMANDS[name.encode()] = Command(name, arity, reads, writes, differences, run)
+        return run
+
+    return register
+
+
+def lookup(args: list[bytes]) -> Command:
+    """Returns the command to run. Raises Error for an unknown name or a wrong number of arguments."""
+    found = COMMANDS.get(args[0].lower())
+    if found is None:
+        rest = ""
+        for arg in args[1:_SHOWN_BYTES]:
+            if len(rest) < _SHOWN_BYTES:
+                rest += f"'{shown(arg[: _SHOWN_BYTES - len(rest)])}' "
+        raise Error(f"ERR unknown command '{shown(args[0])}', with args beginning with: {rest}")
+    if len(args) != found.arity and not 0 < -found.arity <= len(args):
+        raise wrong_arity(found.name)
+    return found
+
+
+def names_in(args: list[bytes], keys: Keys) -> list[bytes]:
+    return args[keys] if isinstance(keys, slice) else keys(args)
+
+
+def wrong_arity(name: str) -> Error:
+    return Error(f"ERR wrong number of arguments for '{name}' command")
+
+
+def shown(arg: bytes) -> str:
+    """Returns an argument for an error reply, shortened."""
+    return arg[:_SHOWN_BYTES].decode("utf-8", "surrogateescape")
+
+
+def integer(arg: bytes, error: str = NOT_AN_INTEGER) -> int:
+    """Parses an int64 as strictly as Redis: without spaces, a plus sign or leading zeros."""
+    if _INTEGER.fullmatch(arg) and -MAX_INTEGER - 1 <= (number := int(arg)) <= MAX_INTEGER:
+        return number
+    raise Error(error)

@@ -1,0 +1,95 @@
+"""Builds the node's `Transaction` from commands: a single one, a script, or those between MULTI and EXEC."""
+
+from __future__ import annotations
+
+import secrets
+from itertools import count
+from typing import Final
+
+from cacheservice.errors import format_key
+from cacheservice.limits import MAX_BATCH
+from cacheservice.node.operations import Transaction
+from cacheservice.node.shard.keyspace import Keyspace
+from cacheservice.resp import keys, strings
+from cacheservice.resp.database import Database, key_of
+from cacheservice.resp.protocol import Error, encode
+from cacheservice.resp.table import lookup, names_in
+from cacheservice.ring import hash_tag
+
+COMMAND_MODULES: Final = [strings, keys]
+"""Importing these modules fills the table of commands."""
+
+_REQUEST_IDS: Final = count(1 + secrets.randbits(61))
+
+
+class CrossSlot(Error):
+    """The keys of a transaction have different hash tags, and so may have different primaries."""
+
+
+class Request:
+    """The commands of a transaction, and all else that another node needs to rebuild it."""
+
+    def __init__(
+        self, commands: list[list[bytes]], version: int, database: int, watched: dict[str, int]
+    ) -> None:
+        self.commands = commands
+        self.version = version
+        self.database = database
+        self.watched = watched
+
+    def size(self) -> int:
+        """Returns the approximate size in a message, in bytes."""
+        return sum([len(arg) + 8 for args in self.commands for arg in args]) + sum(map(len, self.watched))
+
+    def run(self, keyspace: Keyspace) -> list[bytes]:
+        if not self.commands:
+            return [b"%d" % keyspace.version(key) for key in self.watched]
+        for key, version in self.watched.items():
+            if keyspace.version(key) != version:
+                return []
+        database = Database(keyspace, self.database, self.version)
+        replies: list[bytes] = []
+        size = 0
+        for args in self.commands:
+            replies.append(encode(database.call(args), self.version))
+            size += len(replies[-1])
+            keyspace.check_size(size)
+        return replies + database.messages
+
+
+def build(
+    commands: list[list[bytes]], version: int, database: int, watched: dict[str, int] | None = None
+) -> Transaction:
+    """Returns the operation that runs the commands atomically. Raises Error, which may be a CrossSlot.
+
+    Its response has each command's reply, encoded in RESP `version`, and then `Database.messages`. It is
+    empty if a `watched` key no longer has its `Keyspace.version`. Without commands, it has these versions.
+    """
+    request = Request(commands, version, database, watched or {})
+    reads: dict[str, None] = dict.fromkeys(watched) if watched else {}
+    writes: dict[str, None] = {}
+    for args in commands:
+        found = lookup(args)
+        for name in names_in(args, found.reads):
+            reads[key_of(database, name)] = None
+        for name in names_in(args, found.writes):
+            writes[key_of(database, name)] = None
+    operation = Transaction(reads, writes, request.run, request)
+    if len(operation.keys) > 1:
+        _check_keys(operation.keys)
+    if writes:
+        operation.request_id = next(_REQUEST_IDS)
+    return operation
+
+
+def _check_keys(declared: list[str]) -> None:
+    first = declared[0]
+    for key in declared:
+        if hash_tag(key) != hash_tag(first):
+            raise CrossSlot(
+                f"CROSSSLOT Keys in request don't hash to the same slot: {format_key(first)} has the hash "
+                f"tag {format_key(hash_tag(first))}, and {format_key(key)} has {format_key(hash_tag(key))}. "
+                "Give them a common one, as in {user1}:a and {user1}:b"
+            )
+    if len(declared) > MAX_BATCH:
+        raise Error(f"ERR a transaction must have at most {MAX_BATCH} keys, got {len(declared)}")
