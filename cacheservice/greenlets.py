@@ -6,6 +6,7 @@ so it gets a real thread.
 
 from __future__ import annotations
 
+import select
 import sys
 from importlib import import_module
 from typing import Any, Protocol
@@ -48,6 +49,25 @@ class GreenletGate:
 
     def release(self) -> None:
         self._watcher.send()
+
+
+class _GreenletPoll:
+    """A `select.poll` for any thread. One of gevent's belongs to the hub of the thread that created it."""
+
+    def __init__(self) -> None:
+        self._events: dict[int, int] = {}
+        self.register, self.unregister = self._events.__setitem__, self._events.__delitem__
+
+    def poll(self, milliseconds: int) -> list[tuple[int, int]]:
+        poll = select.poll()
+        for descriptor, events in self._events.copy().items():
+            poll.register(descriptor, events)
+        return poll.poll(milliseconds)
+
+
+def new_poll() -> Any:
+    """Returns a `select.poll` that threads may use in turns, also those of gevent's thread pool."""
+    return _GreenletPoll() if "gevent.monkey" in sys.modules else select.poll()
 
 
 def unpatched(name: str) -> Any:

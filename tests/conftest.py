@@ -81,7 +81,8 @@ def ignore_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def patient_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raises the connect timeout from one second, which applies whatever a call's own timeout is."""
-    monkeypatch.setattr("cacheservice.rpc.http2.channel.CONNECT_SECONDS", 3.0)
+    for module in ("rpc.http2.channel", "rpc.http2.blocking_channel", "client.sync.driver"):
+        monkeypatch.setattr(f"cacheservice.{module}.CONNECT_SECONDS", 3.0)
 
 
 @pytest.fixture(scope="session")

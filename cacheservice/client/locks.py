@@ -15,7 +15,6 @@ import secrets
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from inspect import iscoroutinefunction
-from time import monotonic
 from types import TracebackType
 from typing import Any, Protocol, Self
 
@@ -33,6 +32,7 @@ from cacheservice.errors import (
     Unavailable,
     format_key,
 )
+from cacheservice.rpc.channel import real_time
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -78,15 +78,15 @@ class Claim:
         self._version = 0
         self._unanswered_writes = 0
         self._valid_until = -math.inf
-        self._responded_at = monotonic()
-        self._waits_until = monotonic() + wait
+        self._responded_at = real_time()
+        self._waits_until = real_time() + wait
         self._pause = _FIRST_PAUSE_SECONDS
 
     def remaining(self) -> float:
         """Returns the seconds for which the lock is certainly held. Once it has run out, it stays lost."""
         if not self.token or self.process != os.getpid():
             return 0
-        seconds = self._valid_until - monotonic()
+        seconds = self._valid_until - real_time()
         if seconds <= 0:
             self.is_lost = True
         return 0 if self.is_lost else seconds
@@ -102,13 +102,13 @@ class Claim:
             if await self._write(cache):
                 self.token = self._version
                 return 0
-            self._responded_at = monotonic()
+            self._responded_at = real_time()
         except (Unavailable, DeadlineExceeded, Overloaded):
-            if monotonic() >= min(self._waits_until, self._responded_at + MAX_OUTAGE_SECONDS):
+            if real_time() >= min(self._waits_until, self._responded_at + MAX_OUTAGE_SECONDS):
                 raise
             return _LONGEST_PAUSE_SECONDS
         self._pause = min(2 * self._pause, _LONGEST_PAUSE_SECONDS)
-        return max(0, min(random.uniform(self._pause / 2, self._pause), self._waits_until - monotonic()))
+        return max(0, min(random.uniform(self._pause / 2, self._pause), self._waits_until - real_time()))
 
     async def renew(self, cache: LockCalls) -> None:
         """Tries to extend the lock. Returns no later than the lock runs out."""
@@ -148,14 +148,14 @@ class Claim:
                 request.if_version = self._version
             else:
                 request.if_absent = True
-            valid_until = monotonic() + self._ttl * (1 - MAX_DRIFT)
+            valid_until = real_time() + self._ttl * (1 - MAX_DRIFT)
             self._unanswered_writes += 1
             with suppress(OutcomeUnknown):
                 written = await cache._set(pb.KeyOperation(set=request), len(self._holder))
                 self._unanswered_writes -= 1
                 if written:
                     self._version = written.version
-                    if monotonic() >= valid_until:
+                    if real_time() >= valid_until:
                         raise DeadlineExceeded(
                             f"writing the lock {format_key(self._key)} took longer than its ttl"
                         )

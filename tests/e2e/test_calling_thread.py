@@ -27,6 +27,8 @@ from tests.e2e.test_sync_client import run
 KEYS = [f"lone:{number}" for number in range(50)]
 TIMEOUT = 30
 
+pytestmark = pytest.mark.usefixtures("patient_connections")
+
 
 @pytest.fixture
 def cache(shared_cluster: ProcessCluster) -> Iterator[SyncClient]:
@@ -49,7 +51,7 @@ def test_it_reads_what_others_read(cache: SyncClient) -> None:
 
 
 def test_values_that_cannot_be_decoded_are_missing(cache: SyncClient) -> None:
-    with SyncClient(cache.target, timeout=10, codec=JsonCodec()) as other:
+    with SyncClient(cache.target, timeout=TIMEOUT, codec=JsonCodec()) as other:
         other.set("lone:json", {"a": 1})
         assert other.get("lone:json") == {"a": 1}
         assert other.get(KEYS[0], "default") == "default"
@@ -66,7 +68,7 @@ def test_values_that_cannot_be_decoded_are_missing(cache: SyncClient) -> None:
     ids=lambda options: next(iter(options)),
 )
 def test_options_need_no_background_thread(shared_cluster: ProcessCluster, options: dict[str, Any]) -> None:
-    with SyncClient(shared_cluster.addresses, timeout=10, **options) as cache:
+    with SyncClient(shared_cluster.addresses, timeout=TIMEOUT, **options) as cache:
         for _ in range(30):
             assert cache.get("lone:missing") is None
         assert cache._background is None
@@ -83,7 +85,7 @@ def test_threads_get_their_own_responses(cache: SyncClient) -> None:
 
 
 def test_nodes_that_die_or_hang_fail_no_read(impatient_cluster: ProcessCluster) -> None:
-    with SyncClient(impatient_cluster.addresses, timeout=6) as cache:
+    with SyncClient(impatient_cluster.addresses, timeout=12) as cache:
         cache.set_many({key: key.encode() for key in KEYS}, ttl=600)
         assert len(cache.get_many(KEYS)) == len(KEYS)
         impatient_cluster.nodes[1].pause()
@@ -220,11 +222,37 @@ def test_a_signal_handler_may_use_the_client_amid_a_call(cache: SyncClient, nest
     assert totals == list(range(1, len(totals) + 1))
 
 
-NO_THREAD_IS_LEFT = """
-import sys, threading
-from cacheservice import SyncClient
+def test_the_calls_that_interrupt_a_leader_share_a_session(cache: SyncClient) -> None:
+    """A connection for each finalizer of a garbage collection would hold up the followers for long."""
+    inspect = cache._commands._inspect
+    outer, first, second = inspect(lambda router: [router, *(inspect(lambda each: each) for _ in range(2))])
+    assert first is second is not outer
 
+
+def test_close_does_not_fail_behind_a_stuck_leader(cache: SyncClient) -> None:
+    session = cache._commands._router().session()
+    session.is_retired = True
+    cache.close()
+    session.retire()
+
+
+CLIENT = """
+import atexit, sys, threading
+from cacheservice import SyncClient
+from cacheservice.client.aio import reconnect
+from cacheservice.client.sync import driver
+from cacheservice.rpc.http2 import blocking_channel, channel
+
+for module in (reconnect, driver, blocking_channel, channel):
+    module.CONNECT_SECONDS = 30.0
 cache = SyncClient(sys.argv[1].replace("127.0.0.1", "localhost"), timeout=30)
+"""
+
+each_loop = pytest.mark.parametrize(
+    "loop", ["", "import sys; sys.modules['uvloop'] = None"], ids=["uvloop", "asyncio"]
+)
+
+NO_THREAD_IS_LEFT = """
 for call in (
     lambda: cache.set("alone:a", b"1", ttl=60),
     lambda: cache.set("alone:large", bytes(2_000_000), ttl=1),
@@ -241,6 +269,59 @@ for call in (
 """
 
 
-def test_no_thread_is_left_after_a_call(shared_cluster: ProcessCluster) -> None:
-    ended = run(NO_THREAD_IS_LEFT, *shared_cluster.addresses)
+@each_loop
+def test_no_thread_is_left_after_a_call(shared_cluster: ProcessCluster, loop: str) -> None:
+    ended = run(loop + CLIENT + NO_THREAD_IS_LEFT, *shared_cluster.addresses)
     assert (ended.stdout, ended.stderr) == ("1" * 9, "")
+
+
+AT_EXIT = """
+import asyncio
+
+def refuse(_):
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+
+@atexit.register
+def leave():
+    threading.Thread.start = refuse  # As in Python 3.12.
+    cache.delete_many(["exit:a", "exit:b"])
+    cache.get_or_load("exit:a", lambda _: b"loaded", ttl=60)
+    print(asyncio.run(cache.acall(lambda client: client.get("exit:a"))).decode())
+    cache.close()
+    threading.Thread.start = start
+
+class Last:
+    def __del__(self):
+        for call in (lambda: cache.get_or_load("exit:b", str.encode), cache.lock("exit:lock").acquire):
+            try:
+                call()
+            except RuntimeError:
+                print("refused")
+        cache.close()
+
+start, last = threading.Thread.start, Last()
+"""
+
+
+@each_loop
+def test_calls_work_or_fail_at_once_when_the_program_ends(shared_cluster: ProcessCluster, loop: str) -> None:
+    ended = run(loop + CLIENT + AT_EXIT, *shared_cluster.addresses)
+    assert (ended.stdout.split(), ended.stderr) == (["loaded", "refused", "refused"], "")
+
+
+THREAD_POOL = """
+import gevent
+
+def count():
+    cache.invalidate_tag("pool")
+    return cache.incr("pool:count", ttl=60)
+
+cache.delete("pool:count")
+print([spawn(count).get() for spawn in [gevent.spawn, gevent.get_hub().threadpool.spawn] * 2])
+"""
+
+
+def test_greenlets_and_gevents_thread_pool_take_turns(shared_cluster: ProcessCluster) -> None:
+    patch = "from gevent import monkey; monkey.patch_all()"
+    ended = run(patch + CLIENT + THREAD_POOL, *shared_cluster.addresses)
+    assert (ended.stdout, ended.stderr) == ("[1, 2, 3, 4]\n", "")

@@ -96,7 +96,7 @@ class SingleFlight:
         self._backend = backend
         self._leases = LeaseKeeper(backend)
         self.release_lease = self._leases.release_lease
-        self._circuit = CacheBreaker()
+        self.circuit = CacheBreaker()
         self.in_flight: WeakValueDictionary[str, Load] = WeakValueDictionary()
         self._waits: dict[str, _Wait] = {}
         self._throttled_until = 0.0
@@ -169,7 +169,7 @@ class SingleFlight:
         if ENCLOSING.get() and (enclosing := self._enclosing()):
             _raise_recursive({load.key for load in enclosing}.intersection(keys))
         try:
-            return await self._circuit.read(read, argument)
+            return await self.circuit.read(read, argument)
         except CacheServiceError as error:
             for key, found in error.found.items():
                 self.release_lease(key, found.token)

@@ -1,6 +1,7 @@
 """An event loop with an asyncio client, for loads, subscriptions and the near cache of a SyncClient.
 
-It has a thread only while it has work. In between it is paused, and keeps its connections.
+It has a thread only while it has work. In between it is paused, and keeps its connections. Where Python
+refuses a thread, as at exit, the callers take turns to run it.
 """
 
 from __future__ import annotations
@@ -21,19 +22,17 @@ from weakref import WeakMethod
 from cacheservice.client.batching.abandoned import AbandonedWrites
 from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
+from cacheservice.client.sync.event_loop import new_event_loop
 from cacheservice.futures import UPKEEP
 from cacheservice.greenlets import Gate, GreenletGate, is_patched, refuse_eventlet, unpatched
 from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
-
-try:
-    from uvloop import new_event_loop
-except ModuleNotFoundError:
-    from asyncio import new_event_loop  # type: ignore[assignment]
+from cacheservice.threads import try_start_thread
 
 T = TypeVar("T")
 
 _IDLE_CHECK_SECONDS = 0.25
 """Interval at which the thread looks whether it is still needed. It also looks after each blocking call."""
+_POLL_SECONDS = 0.001
 
 _inherited: list[Background] = []
 """The instances of a parent process. Collecting one would remove its sockets from the parent's epoll set."""
@@ -57,6 +56,7 @@ class ThreadCall(Generic[T]):
         "abandoned",
         "context",
         "ending",
+        "is_finished",
         "is_given_up",
         "is_wait",
         "start",
@@ -70,6 +70,7 @@ class ThreadCall(Generic[T]):
         self.context = copy_context()
         self.abandoned: AbandonedWrites | None = None
         """Writes of the calling threads that this call must not overtake."""
+        self.is_finished = False
         self.is_given_up = False
         self.ending: threading.Thread | None = None
         """The background thread, if it ends with this call."""
@@ -102,6 +103,7 @@ class ThreadCall(Generic[T]):
             self._error = Interrupted() if self.is_wait else error
         except BaseException as error:
             self._error = error
+        self.is_finished = True
         self._finished.release()
 
 
@@ -164,6 +166,7 @@ class Background:
         """Held by the thread that runs the event loop."""
         self._threads: list[threading.Thread] = []
         self._thread_id = 0
+        self._was_refused_thread = False
         self._paused_at = real_time()
         self._last: tuple[ThreadCall[Any], asyncio.Task[Any]] | None = None
         """A call that gets its result once the event loop has paused, so that it can join the thread."""
@@ -220,6 +223,8 @@ class Background:
                 # A signal handler has forked the process since the first line, too late for this call.
                 self._waiting.remove(call)
                 return False
+        while self._was_refused_thread and not call.is_finished:
+            self._stand_in()
         return True
 
     def stop(self) -> None:
@@ -230,7 +235,7 @@ class Background:
         elif not sys.is_finalizing():
             self._wake()  # An earlier `stop_soon` may have been interrupted.
             while not self._loop.is_closed():
-                time.sleep(0.001)
+                self._stand_in()
             for thread in self._threads:
                 thread.join()
 
@@ -256,10 +261,10 @@ class Background:
                 self._loop.call_soon_threadsafe(self._begin_waiting)
         elif is_patched():
             unpatched("start_new_thread")(self._work, ())
-        else:
-            thread = threading.Thread(target=self._work, name="cacheservice", daemon=True)
-            thread.start()
+        elif thread := try_start_thread(self._work, "cacheservice"):
             self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
+        else:
+            self._was_refused_thread = True
 
     def _begin_waiting(self) -> None:
         self._is_woken = False
@@ -280,7 +285,8 @@ class Background:
         call = self._in_flight.pop(task)
         self._waits.discard(task)
         # Coroutines cannot join a thread, and their next call tends to follow soon.
-        if isinstance(call, AwaitedCall) or self._last is not None or self._has_work():
+        can_join = not (isinstance(call, AwaitedCall) or self._was_refused_thread)
+        if not can_join or self._last is not None or self._has_work():
             call.finish(task)
         else:
             self._last = call, task
@@ -306,12 +312,12 @@ class Background:
 
     def _work(self) -> None:
         last = None
-        while self._has_work() and self._running.acquire(False):
+        # Unlike another background thread, a caller that stands in may leave work behind.
+        while self._has_work() and self._running.acquire(self._was_refused_thread):
             try:
                 if last is not None:
                     last[0].finish(last[1])
-                if not self._loop.is_closed():
-                    self._run_loop()
+                self._run_loop(_IDLE_CHECK_SECONDS)
                 last, self._last = self._last, None
             finally:
                 self._thread_id, self._paused_at = 0, real_time()
@@ -320,10 +326,26 @@ class Background:
             last[0].ending = None if is_patched() else threading.current_thread()
             last[0].finish(last[1])
 
-    def _run_loop(self) -> None:
+    def _stand_in(self) -> None:
+        """Runs the event loop for a moment in the calling thread, if it lacks a thread. Otherwise sleeps."""
+        outer = asyncio._get_running_loop()
+        if not (self._was_refused_thread and self._running.acquire(False)):
+            time.sleep(_POLL_SECONDS)
+            return
+        try:
+            asyncio._set_running_loop(None)
+            self._run_loop(_POLL_SECONDS)
+        finally:
+            self._thread_id, self._paused_at = 0, real_time()
+            self._running.release()
+            asyncio._set_running_loop(outer)
+
+    def _run_loop(self, seconds: float) -> None:
+        if self._loop.is_closed():
+            return
         self._thread_id = _thread.get_ident()
         self._loop.call_soon(self._begin_waiting)
-        timer = self._loop.call_later(_IDLE_CHECK_SECONDS, self._loop.stop)
+        timer = self._loop.call_later(seconds, self._loop.stop)
         # SystemExit in a call stops the event loop. It is meant for the caller, who gets it, too.
         with suppress(SystemExit, KeyboardInterrupt):
             self._loop.run_forever()

@@ -598,7 +598,9 @@ class SyncClient(Generic[Value]):
         with forking.gate:
             background = self._background
             if background is None or background.is_stopped:
-                background = Background(self._new_client(), background)
+                client = self._new_client()
+                client.loads.circuit = self._commands.circuit
+                background = Background(client, background)
                 # In this order: a signal handler may fork the process between any two lines.
                 forking.opened(background)
                 self._background = background

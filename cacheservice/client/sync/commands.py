@@ -37,6 +37,7 @@ from cacheservice.client.values.codecs import Value
 from cacheservice.errors import CacheServiceError
 from cacheservice.otel import sdk, traceparent_of_call
 from cacheservice.rpc.channel import CallFailed, real_time
+from cacheservice.threads import try_start_thread
 from cacheservice.v1 import cache_pb2 as pb
 
 T = TypeVar("T")
@@ -164,7 +165,7 @@ class BlockingCommands(Commands[Value]):
         )
         self._near = None
         self._pops = Pops(lambda request: self._operate(request.key, request, is_write=True))
-        self._circuit = CacheBreaker()
+        self.circuit = CacheBreaker()
         if template._has_telemetry:
             sdk.observe(self, lambda commands, instruments: commands._telemetry.enable(instruments))
 
@@ -229,7 +230,7 @@ class BlockingCommands(Commands[Value]):
             await self._pops.push_back(pop, call.future)
 
     async def _find_collection(self, key: str, request: Any) -> Any:
-        return await self._circuit.read(partial(self._operate, key, is_write=False), request)
+        return await self.circuit.read(partial(self._operate, key, is_write=False), request)
 
     def plan(
         self, keys: list[str], begin: Callable[[list[str], dict[str, LeasedRead]], LoadPlan]
@@ -237,7 +238,7 @@ class BlockingCommands(Commands[Value]):
         """Reads distinct keys with leases. Passes those that are not plain hits to `ReadThrough.begin`."""
         call = Call(_read_leased, (keys,), is_shielded=True)
         try:
-            reads = run_to_completion(self._circuit.read(self._read_leased, call)) or {}
+            reads = run_to_completion(self.circuit.read(self._read_leased, call)) or {}
             hits = decode_hits(reads, self._values)
             if self._telemetry.is_enabled:
                 absent = sum(reads[key].value is None for key in hits)
@@ -249,9 +250,9 @@ class BlockingCommands(Commands[Value]):
             plan.found |= hits
         except BaseException:
             if call.session is not None and (not call.future.is_done or _leases_of(call)):
-                threading.Thread(
-                    target=_release, args=(call.session, call), name="cacheservice lease release", daemon=True
-                ).start()
+                release = partial(_release, call.session, call)
+                if not try_start_thread(release, "cacheservice lease release"):
+                    release()
             raise
         return plan
 

@@ -11,7 +11,6 @@ import os
 import sys
 import threading
 import warnings
-from contextlib import suppress
 from typing import Any, Protocol
 
 _FORK_HOOKS = "py-call-uwsgi-fork-hooks"
@@ -106,7 +105,7 @@ def _after_fork_in_child() -> None:
 
 
 def _at_exit() -> None:
-    with gate, suppress(RuntimeError):  # Python 3.12 cannot start the thread of a paused client here.
+    with gate:
         _close_all()
 
 

@@ -11,6 +11,7 @@ from typing import Any, Self
 from weakref import ref
 
 from cacheservice.client.locks import BaseLock, Claim
+from cacheservice.client.sync.forking import refuse_if_finalizing
 from cacheservice.client.values.arguments import Duration
 
 
@@ -57,6 +58,7 @@ class SyncLock(BaseLock):
 
     def _acquire(self, reference: Callable[[], SyncLock | None]) -> bool:
         """Acquires the lock. The renewing thread refers to this object only through `reference`."""
+        refuse_if_finalizing()
         claim = self._new_claim()
         released = self._released = threading.Event()
         try:

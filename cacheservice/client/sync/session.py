@@ -57,6 +57,8 @@ class Call:
         self.is_cancelled = False
         self.gate: Any = None
         """The lock that the call's thread waits for while it is a follower."""
+        self.nested: Session | None = None
+        """The session of the signal handlers and finalizers that interrupt this call while it leads."""
 
     def wake(self, _: object = None) -> None:
         if self.gate is not None:
@@ -99,7 +101,7 @@ class Session:
         call.thread = threading.get_ident()
         leader = self._leader.get(_LEADER)
         if leader is not None and leader.thread == call.thread:
-            self._run_nested(call)
+            self._run_nested(call, leader)
             return
         try:
             call.session = self
@@ -141,21 +143,24 @@ class Session:
                 time.sleep(0.001)
             if self._wakeup:
                 self._is_closing = True
-                self.run(Call(id))
+                with suppress(OutcomeUnknown):  # The leader is stuck, and disconnects when it continues.
+                    self.run(Call(id))
 
     def retire(self) -> None:
         """Closes the sockets for good. No other thread may be inside `run`, as in a forked child."""
         self.is_retired = True
         self._disconnect()
+        for call in list(self._calls):
+            if call.nested is not None:
+                call.nested.retire()
 
-    def _run_nested(self, call: Call) -> None:
+    def _run_nested(self, call: Call, leader: Call) -> None:
         """Runs the call of a signal handler or finalizer that has interrupted the leader."""
-        nested = Session(self._nodes, self._new_router, self._timeout)
-        self.copy_abandoned(nested._router.abandoned)
-        try:
-            nested.run(call)
-        finally:
-            nested._disconnect()
+        if leader.nested is None:
+            nested = Session(self._nodes, self._new_router, self._timeout)
+            self.copy_abandoned(nested._router.abandoned)
+            leader.nested = leader.nested or nested
+        leader.nested.run(call)
 
     def _wait(self, call: Call) -> None:
         polled_at, stuck_seconds = 0.0, 0.0
@@ -191,6 +196,8 @@ class Session:
                 if not other.future.is_done:
                     other.wake()
                     break
+        if call.nested is not None:
+            call.nested.close()
 
     def _lead(self, call: Call) -> None:
         idle_seconds = real_time() - self._polled_at

@@ -21,6 +21,7 @@ from time import monotonic
 from typing import Any, Final
 
 from cacheservice.address import endpoint
+from cacheservice.greenlets import new_poll
 from cacheservice.rpc.deadlines import reading_in
 from cacheservice.rpc.http2.calls import CallFailed, failure_of, stream_failure
 from cacheservice.rpc.http2.channel import Connector, describe_error
@@ -29,6 +30,7 @@ from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.headers import is_grpc_response
 from cacheservice.rpc.http2.protocol import NO_LINGER, PING
 from cacheservice.rpc.http2.receiver import End
+from cacheservice.threads import try_start_thread
 
 READ_BYTES: Final = 64 * 1024
 """Size of each socket read. Python allocates it every time, from 128 KiB on with extra system calls."""
@@ -43,7 +45,7 @@ class Poller:
     """Waits for several sockets. Under gevent, other greenlets run in the meantime."""
 
     def __init__(self) -> None:
-        self._poll: Any = select.poll()
+        self._poll: Any = new_poll()
         self._callbacks: dict[int, Callable[[], None]] = {}
 
     def watch(self, descriptor: int, events: int, callback: Callable[[], None]) -> None:
@@ -131,12 +133,9 @@ class PolledConnection:
             self._socket, signal = socket.socketpair()
             self._await(select.POLLIN, self._connect)
             look_up = partial(self._look_up, address[0], address[1], signal)
-            resolver = threading.Thread(target=look_up, name="cacheservice resolver", daemon=True)
-            if threading.main_thread().is_alive():
-                resolver.start()
-                self._resolver = resolver
-            else:
-                look_up()  # Python starts no threads while it exits.
+            self._resolver = try_start_thread(look_up, "cacheservice resolver")
+            if self._resolver is None:
+                look_up()
             return
         self._connect()
 

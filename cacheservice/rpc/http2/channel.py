@@ -139,7 +139,7 @@ class Connector:
         attempts: list[asyncio.Task[Http2Protocol]] = []
         try:
             while True:
-                attempts.append(asyncio.create_task(self._dial(target, timeout)))
+                attempts.append(asyncio.create_task(self._dial(target, timeout), name=UPKEEP))
                 done, _ = await asyncio.wait(
                     attempts, timeout=self._redial_seconds, return_when=asyncio.FIRST_COMPLETED
                 )

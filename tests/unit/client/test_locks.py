@@ -66,7 +66,7 @@ def simulated(story: Callable[[Network], Coroutine[Any, Any, None]]) -> Callable
         await story(Network())
 
     def test(monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(locks, "monotonic", lambda: asyncio.get_running_loop().time())
+        monkeypatch.setattr(locks, "real_time", lambda: asyncio.get_running_loop().time())
         monkeypatch.setattr(locks, "random", Random(1))
         run(main())
 

@@ -1,0 +1,45 @@
+"""The event loop of a SyncClient's background thread: uvloop if it is installed."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from concurrent.futures import Future
+from typing import Any
+
+from cacheservice.rpc.channel import real_time
+from cacheservice.threads import try_start_thread
+
+__all__ = ["new_event_loop"]
+
+
+class _StandardLoop(asyncio.SelectorEventLoop):
+    """Like uvloop, it ignores freezegun, and has no executor, whose threads stay and refuse work at exit."""
+
+    def time(self) -> float:
+        return real_time()
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+        found: Future[Any] = Future()
+        found.set_running_or_notify_cancel()
+
+        def look_up() -> None:
+            try:
+                found.set_result(socket.getaddrinfo(host, port, **options))
+            except Exception as error:
+                found.set_exception(error)
+
+        resolver = try_start_thread(look_up, "cacheservice resolver")
+        if resolver is None:
+            look_up()
+        try:
+            return await asyncio.wrap_future(found)
+        finally:
+            if resolver is not None and found.done():
+                resolver.join()
+
+
+try:
+    from uvloop import new_event_loop
+except ModuleNotFoundError:
+    new_event_loop = _StandardLoop  # type: ignore[assignment]

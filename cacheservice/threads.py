@@ -1,0 +1,24 @@
+"""Starts threads where Python may refuse them."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable
+
+
+def try_start_thread(work: Callable[[], object], name: str) -> threading.Thread | None:
+    """Runs `work` in a daemon thread. Returns None if Python starts none, so that the caller has to do it.
+
+    Python 3.12 refuses threads in `atexit` handlers. No version runs them while it destroys the modules.
+    """
+    if sys.is_finalizing():
+        return None
+    thread = threading.Thread(target=work, name=name, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:
+        if thread in threading.enumerate() or thread.ident is not None:
+            raise  # The thread has started, and a signal handler has raised this.
+        return None
+    return thread
