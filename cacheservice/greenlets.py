@@ -56,9 +56,10 @@ class _GreenletPoll:
 
     def __init__(self) -> None:
         self._events: dict[int, int] = {}
-        self.register, self.unregister = self._events.__setitem__, self._events.__delitem__
+        self.register = self.modify = self._events.__setitem__
+        self.unregister = self._events.__delitem__
 
-    def poll(self, milliseconds: int) -> list[tuple[int, int]]:
+    def poll(self, milliseconds: int | None) -> list[tuple[int, int]]:
         poll = select.poll()
         for descriptor, events in self._events.copy().items():
             poll.register(descriptor, events)

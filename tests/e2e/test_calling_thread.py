@@ -314,14 +314,17 @@ import gevent
 
 def count():
     cache.invalidate_tag("pool")
+    assert cache.get_or_load("pool:a", str.encode, ttl=60, tags=["pool"]) == cache.get("pool:a")
     return cache.incr("pool:count", ttl=60)
 
 cache.delete("pool:count")
 print([spawn(count).get() for spawn in [gevent.spawn, gevent.get_hub().threadpool.spawn] * 2])
+assert not hasattr(getattr(cache._background._loop, "_selector", None), "hub")
 """
 
 
-def test_greenlets_and_gevents_thread_pool_take_turns(shared_cluster: ProcessCluster) -> None:
-    patch = "from gevent import monkey; monkey.patch_all()"
-    ended = run(patch + CLIENT + THREAD_POOL, *shared_cluster.addresses)
+@each_loop
+def test_greenlets_and_gevents_thread_pool_take_turns(shared_cluster: ProcessCluster, loop: str) -> None:
+    patch = "from gevent import monkey; monkey.patch_all()\n"
+    ended = run(patch + loop + CLIENT + THREAD_POOL, *shared_cluster.addresses)
     assert (ended.stdout, ended.stderr) == ("[1, 2, 3, 4]\n", "")

@@ -166,6 +166,8 @@ class Background:
         """Held by the thread that runs the event loop."""
         self._threads: list[threading.Thread] = []
         self._thread_id = 0
+        self._keeps_thread = client._near is not None or is_patched()
+        """Whether one thread runs the loop until it closes. gevent creates a hub for each thread."""
         self._was_refused_thread = False
         self._paused_at = real_time()
         self._last: tuple[ThreadCall[Any], asyncio.Task[Any]] | None = None
@@ -295,7 +297,7 @@ class Background:
     def _has_work(self) -> bool:
         if self._is_stopped:
             return not self._loop.is_closed()
-        if self._waiting or self._in_flight or any(self._loads) or self._client._near is not None:
+        if self._waiting or self._in_flight or any(self._loads) or self._keeps_thread:
             return True
         return self._has_abandoned_writes() or any(
             task.get_name() != UPKEEP for task in asyncio.all_tasks(self._loop)
@@ -318,6 +320,8 @@ class Background:
                 if last is not None:
                     last[0].finish(last[1])
                 self._run_loop(_IDLE_CHECK_SECONDS)
+                while self._keeps_thread and not self._loop.is_closed():
+                    self._run_loop(_IDLE_CHECK_SECONDS)
                 last, self._last = self._last, None
             finally:
                 self._thread_id, self._paused_at = 0, real_time()

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import selectors
 import socket
 from concurrent.futures import Future
 from typing import Any
 
+from cacheservice.greenlets import is_patched, new_poll
 from cacheservice.rpc.channel import real_time
 from cacheservice.threads import try_start_thread
 
 __all__ = ["new_event_loop"]
 
 
+class _GreenletSelector(selectors.PollSelector):
+    """Waits in the hub of the loop's thread. gevent's own selector uses that of the loop's creator."""
+
+    _selector_cls = staticmethod(new_poll)
+
+
 class _StandardLoop(asyncio.SelectorEventLoop):
     """Like uvloop, it ignores freezegun, and has no executor, whose threads stay and refuse work at exit."""
+
+    def __init__(self) -> None:
+        super().__init__(_GreenletSelector() if is_patched() else None)
 
     def time(self) -> float:
         return real_time()
