@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import select
 import sys
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Protocol
 
@@ -69,6 +70,18 @@ class _GreenletPoll:
 def new_poll() -> Any:
     """Returns a `select.poll` that threads may use in turns, also those of gevent's thread pool."""
     return _GreenletPoll() if "gevent.monkey" in sys.modules else select.poll()
+
+
+def start_real_thread(work: Callable[[], object]) -> None:
+    """Runs `work` in a thread of the system. Then ends that thread's hub, with its descriptors and pool."""
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            import_module("gevent").get_hub().destroy()
+
+    unpatched("start_new_thread")(run, ())
 
 
 def unpatched(name: str) -> Any:

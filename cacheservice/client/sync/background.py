@@ -24,7 +24,14 @@ from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
 from cacheservice.client.sync.event_loop import new_event_loop
 from cacheservice.futures import UPKEEP
-from cacheservice.greenlets import Gate, GreenletGate, is_patched, refuse_eventlet, unpatched
+from cacheservice.greenlets import (
+    Gate,
+    GreenletGate,
+    is_patched,
+    refuse_eventlet,
+    start_real_thread,
+    unpatched,
+)
 from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
 from cacheservice.threads import try_start_thread
 
@@ -262,7 +269,7 @@ class Background:
             with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(self._begin_waiting)
         elif is_patched():
-            unpatched("start_new_thread")(self._work, ())
+            start_real_thread(self._work)
         elif thread := try_start_thread(self._work, "cacheservice"):
             self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
         else:
