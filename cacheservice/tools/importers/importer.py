@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.values.keys import checked_key
 from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.names import to_text
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.source import (
     MAX_BATCH_KEYS,
@@ -33,7 +34,6 @@ MAX_IN_FLIGHT: Final = 3
 """Maximum number of batches that are read and written at the same time."""
 GIVE_UP_SECONDS: Final = 60.0
 """How long a batch is retried while nodes are unavailable or another caller holds a key's lease."""
-NOT_UTF8: Final = "key is not UTF-8"
 BEING_LOADED: Final = "a service was loading the value"
 
 _BATCHES_A_SECOND: Final = 10
@@ -167,9 +167,7 @@ class Importer:
         names: dict[str, bytes] = {}
         for key in batch.keys:
             try:
-                name = checked_key(self._rules.renamed(key).decode())
-            except UnicodeDecodeError:
-                batch.tally.leave_out(NOT_UTF8, key)
+                name = checked_key(to_text(self._rules.renamed(key)))
             except InvalidArgument as error:
                 batch.tally.leave_out(f"key must be {error.metadata['bound']}", key)
             else:

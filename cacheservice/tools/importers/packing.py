@@ -15,6 +15,7 @@ from cacheservice.limits import (
     MAX_MEMBER_BYTES,
     MAX_TTL_SECONDS,
 )
+from cacheservice.names import escape
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
@@ -24,8 +25,7 @@ from cacheservice.node.collections.sorted_sets import PackedSortedSet
 TOO_MANY: Final = f"collection of more than {MAX_COLLECTION_ELEMENTS:,} elements"
 TOO_MANY_BYTES: Final = f"collection above {MAX_COLLECTION_BYTES // 2**20} MiB"
 """Reason for skipping a collection above the highest possible `max_collection_bytes`."""
-NAME_SIZE: Final = f"member or field must be 1 to {MAX_MEMBER_BYTES:,} bytes"
-NAME_NOT_UTF8: Final = "member or field is not UTF-8"
+NAME_SIZE: Final = f"member or field must be at most {MAX_MEMBER_BYTES:,} bytes"
 
 Field = tuple[bytes, bytes, int]
 """A hash field: name, value, and expiry time in milliseconds since 1970 (0 for never)."""
@@ -40,36 +40,30 @@ def packed_list(elements: Sequence[bytes]) -> bytes:
 
 
 def packed_set(members: Collection[bytes]) -> bytes:
-    _check_names(members)
-    return _value(PackedSet().add(members)[0])
+    return _value(PackedSet().add([_stored_name(member) for member in members])[0])
 
 
 def packed_sorted_set(scores: Mapping[bytes, float]) -> bytes:
     """Encodes a sorted set for storage. Scores must not be NaN."""
-    _check_names(scores)
-    return _value(PackedSortedSet().add(scores)[0])
+    return _value(PackedSortedSet().add({_stored_name(name): score for name, score in scores.items()})[0])
 
 
 def packed_hash(fields: Iterable[Field], wall_ms: int) -> bytes:
     """Encodes a hash for storage, without the fields that have expired at `wall_ms`."""
     latest = wall_ms + int(MAX_TTL_SECONDS * 1_000)
     alive = {
-        name: (value, min(expires, latest) if expires else NEVER)
+        _stored_name(name): (value, min(expires, latest) if expires else NEVER)
         for name, value, expires in fields
         if not expires or expires > wall_ms
     }
-    _check_names(alive)
     return _value(PackedHash(now=wall_ms).set(alive)[0])
 
 
-def _check_names(names: Iterable[bytes]) -> None:
-    for name in names:
-        if not 0 < len(name) <= MAX_MEMBER_BYTES:
-            raise UnsupportedValue(NAME_SIZE)
-        try:
-            name.decode()
-        except UnicodeDecodeError:
-            raise UnsupportedValue(NAME_NOT_UTF8) from None
+def _stored_name(name: bytes) -> bytes:
+    stored = escape(name)
+    if len(stored) > MAX_MEMBER_BYTES:
+        raise UnsupportedValue(NAME_SIZE)
+    return stored
 
 
 def _value(edit: Edit | None) -> bytes:

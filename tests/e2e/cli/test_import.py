@@ -68,9 +68,8 @@ def test_what_is_left_out_is_named(node: NodeProcess, cache: SyncClient, server:
     assert "could not be imported" in done.stderr
     assert "other databases were not read (1 key in database 3)" in done.stderr
     lines = {" ".join(line.split()) for line in done.stdout.splitlines()}
-    assert f"imported {len(STRINGS) + 1 + len(COLLECTIONS)}" in {line.removesuffix(" -") for line in lines}
+    assert f"imported {len(STRINGS) + 2 + len(COLLECTIONS)}" in {line.removesuffix(" -") for line in lines}
     assert "left out: stream 1 stream" in lines
-    assert "left out: key is not UTF-8 1 \\xffkey" in lines
     assert "in database 3, which was not read 1 -" in lines
     assert cache.get("text") == STRINGS[b"text"]
 

@@ -17,10 +17,11 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.limits import MAX_COLLECTION_ELEMENTS
+from cacheservice.names import escape
 from cacheservice.testing import NodeProcess
 from cacheservice.tools.importers.importer import Importer
 from cacheservice.tools.importers.key_rules import KeyRules
-from cacheservice.tools.importers.packing import NAME_NOT_UTF8, NAME_SIZE, TOO_MANY, TOO_MANY_BYTES
+from cacheservice.tools.importers.packing import NAME_SIZE, TOO_MANY, TOO_MANY_BYTES
 from cacheservice.tools.importers.redis_files import FileSource
 from cacheservice.tools.importers.redis_server import RedisSource
 from cacheservice.tools.importers.source import Source
@@ -143,12 +144,26 @@ def test_what_the_cluster_has_is_kept_or_replaced_as_a_whole(
     assert in_cluster(cache) == in_server(server.client)
 
 
+def test_binary_and_empty_names_are_escaped(
+    imported: Importing, cache: SyncClient, server: RedisProcess
+) -> None:
+    server.client.sadd(b"\xac\xed", b"\xff", "")
+    server.client.zadd("", {b"\xff": 1, "": 2})
+    server.client.hset("hash", b"\xff", b"\xff")
+    assert imported() == KeyTally(imported=3)
+    assert in_cluster(cache) == {
+        escape(b"\xac\xed"): {escape(b"\xff"), escape(b"")},
+        escape(b""): {escape(b"\xff"): 1, escape(b""): 2},
+        b"hash": {escape(b"\xff"): b"\xff"},
+    }
+
+
 def test_what_does_not_fit_is_left_out_as_a_whole(
     imported: Importing, cache: SyncClient, server: RedisProcess
 ) -> None:
     client = server.client
-    client.sadd("binary", "a", b"\xff")
-    client.zadd("empty", {"a": 1, "": 2})
+    client.sadd("binary", "a", b"\xff" * 257)
+    client.zadd("long member", {"a": 1, "x" * 1_025: 2})
     client.hset("long", mapping={"a": 1, "x" * 1_025: 2})
     client.rpush("above the setting", *[random.Random(7).randbytes(2**16)] * 17)
     client.hset(
@@ -157,9 +172,8 @@ def test_what_does_not_fit_is_left_out_as_a_whole(
     client.eval(f"for n = 0, {MAX_COLLECTION_ELEMENTS} do redis.call('rpush', 'many', 1) end", 0)
     client.sadd("fits", "a")
     tally = imported()
-    assert tally.left_out.pop(NAME_SIZE).count == 2
+    assert tally.left_out.pop(NAME_SIZE).count == 3
     left_out = {
-        NAME_NOT_UTF8: KeyCount(1, "binary"),
         "COLLECTION_TOO_LARGE": KeyCount(1, "above the setting"),
         TOO_MANY_BYTES: KeyCount(1, "one huge field"),
         TOO_MANY: KeyCount(1, "many"),

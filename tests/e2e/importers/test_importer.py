@@ -17,9 +17,10 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.clock import ManualClock, SystemClock
 from cacheservice.errors import LoadFailed, Unavailable
+from cacheservice.names import to_text
 from cacheservice.testing import NodeProcess, free_port, wait_until
 from cacheservice.tools.importers import importer as module
-from cacheservice.tools.importers.importer import BEING_LOADED, NOT_UTF8, Importer
+from cacheservice.tools.importers.importer import BEING_LOADED, Importer
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.tools.importers.tally import KeyCount, KeyTally
@@ -230,17 +231,17 @@ def test_what_the_cluster_does_not_take_is_counted_and_the_rest_comes(
         b"huge": SourceValue(bytes(40_000_000), 0),
     }
     tally = imported(node, Pairs(values))
-    assert tally.imported == 4
+    assert tally.imported == 6
     assert tally.left_out == {
-        "key must be 1 to 1024 bytes of UTF-8": KeyCount(2, "x" * 1_025),
-        NOT_UTF8: KeyCount(1, "\\xff"),
+        "key must be 1 to 1024 bytes of UTF-8": KeyCount(1, "x" * 1_025),
         f"value must be at most {MAX_VALUE_BYTES} bytes (max_value_bytes of the nodes)": KeyCount(
             1, "larger"
         ),
         EXCEEDS_MESSAGE_LIMIT: KeyCount(1, "huge"),
     }
     assert tally.total == len(values)
-    assert {entry.key for entry in cache.scan()} == {"a", "x" * 1_024, "b", "large"}
+    escaped = {to_text(b""), to_text(b"\xff")}
+    assert {entry.key for entry in cache.scan()} == {"a", "x" * 1_024, "b", "large", *escaped}
 
 
 def test_keys_that_get_the_same_name(node: NodeProcess, cache: SyncClient) -> None:
