@@ -18,10 +18,11 @@ TYPE_NAMES: Final = {
 }
 """Redis's name for each `Keyspace.kind`."""
 NOT_ATOMIC: Final = "Atomic only for keys with one hash tag."
+ONE_TAG: Final = "The keys must have one hash tag."
 NO_SUCH_KEY: Final = "ERR no such key"
 _CAPPED: Final = "A time to live is cut to the namespace's maximum, or to ten years."
 _DRIFTS: Final = "May be off by milliseconds: nodes keep the remaining time, not the date."
-_UNITS: Final = {b"expire": b"ex", b"pexpire": b"px", b"expireat": b"exat", b"pexpireat": b"pxat"}
+EXPIRY_UNITS: Final = {b"expire": b"ex", b"pexpire": b"px", b"expireat": b"exat", b"pexpireat": b"pxat"}
 
 
 @command("del", -2, writes=ALL, differences=NOT_ATOMIC)
@@ -42,7 +43,7 @@ def type_(db: Database, args: list[bytes]) -> Reply:
 
 
 @command("rename", 3, reads=FIRST, writes=ALL, differences=NOT_ATOMIC)
-@command("renamenx", 3, reads=FIRST, writes=ALL, differences="The keys must have one hash tag.")
+@command("renamenx", 3, reads=FIRST, writes=ALL, differences=ONE_TAG)
 def rename(db: Database, args: list[bytes]) -> Reply:
     entry, replaces = db.keyspace.dump(db.key(args[1])), args[0].lower() == b"rename"
     if entry is None:
@@ -85,15 +86,9 @@ def copy_replaces(args: list[bytes], database: int) -> bool:
 @command("expireat", -3, writes=FIRST, differences=_CAPPED)
 @command("pexpireat", -3, writes=FIRST, differences=_CAPPED)
 def expire(db: Database, args: list[bytes]) -> Reply:
-    conditions = _expiry_conditions(args[3:])
-    ttl_ms = time_to_live(db, args[0], _UNITS[args[0].lower()], integer(args[2]))
-    current = db.ttl_ms(args[1])
-    if (
-        not db.kind(args[1])
-        or (b"nx" if current else b"xx") in conditions
-        or (b"gt" in conditions and not 0 < current < ttl_ms)
-        or (b"lt" in conditions and 0 < current <= ttl_ms)
-    ):
+    conditions = expiry_conditions(args[3:])
+    ttl_ms = time_to_live(db, args[0], EXPIRY_UNITS[args[0].lower()], integer(args[2]))
+    if not db.kind(args[1]) or not may_expire(conditions, db.ttl_ms(args[1]), ttl_ms):
         return 0
     if ttl_ms > 0:
         db.expire(args[1], ttl_ms)
@@ -102,7 +97,16 @@ def expire(db: Database, args: list[bytes]) -> Reply:
     return 1
 
 
-def _expiry_conditions(options: list[bytes]) -> set[bytes]:
+def may_expire(conditions: set[bytes], current: int, new: int) -> bool:
+    """Whether NX, XX, GT and LT allow a new time. The `current` one is 0 if there is none."""
+    return not (
+        (b"nx" if current else b"xx") in conditions
+        or (b"gt" in conditions and not 0 < current < new)
+        or (b"lt" in conditions and 0 < current <= new)
+    )
+
+
+def expiry_conditions(options: list[bytes]) -> set[bytes]:
     for option in options:
         if option.lower() not in (b"nx", b"xx", b"gt", b"lt"):
             raise Error(f"ERR Unsupported option {shown(option)}")

@@ -7,14 +7,15 @@ from decimal import Context, Decimal
 from typing import Final
 
 from cacheservice.resp.database import Database
-from cacheservice.resp.keys import NOT_ATOMIC, persist, time_to_live
+from cacheservice.resp.keys import NOT_ATOMIC, ONE_TAG, persist, time_to_live
 from cacheservice.resp.protocol import OK, Error, Reply
 from cacheservice.resp.table import ALL, FIRST, MAX_INTEGER, SYNTAX, command, integer, wrong_arity
 
-_TIMES: Final = [b"ex", b"px", b"exat", b"pxat"]
-_GETEX_OPTIONS: Final = dict.fromkeys([*_TIMES, b"persist"], "expiry")
+DECIMAL: Final = "Adds in decimal: 1000.1 does not become 1000.09999999999999998. No hexadecimal numbers."
+TIMES: Final = [b"ex", b"px", b"exat", b"pxat"]
+GETEX_OPTIONS: Final = dict.fromkeys([*TIMES, b"persist"], "expiry")
 _SET_OPTIONS: Final = {
-    **dict.fromkeys([*_TIMES, b"keepttl"], "expiry"),
+    **dict.fromkeys([*TIMES, b"keepttl"], "expiry"),
     **dict.fromkeys([b"nx", b"xx", b"ifeq"], "condition"),
     b"get": "get",
 }
@@ -47,10 +48,10 @@ def _read_by_set(args: list[bytes]) -> list[bytes]:
 
 @command("set", -3, reads=_read_by_set, writes=FIRST, differences="No `IFNE`, `IFDEQ` or `IFDNE`.")
 def set_(db: Database, args: list[bytes]) -> Reply:
-    name, options = args[1], _options(args[3:], _SET_OPTIONS)
+    name, options = args[1], parse_options(args[3:], _SET_OPTIONS)
     condition, expected = options.get("condition", _UNSET)
     expiry, time = options.get("expiry", _UNSET)
-    ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in _TIMES else 0
+    ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in TIMES else 0
     old = db.get(name) if "get" in options or condition == b"ifeq" else None
     if condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected):
         return old if "get" in options else None
@@ -63,14 +64,14 @@ def set_(db: Database, args: list[bytes]) -> Reply:
     return old if "get" in options else OK
 
 
-def _options(args: list[bytes], groups: dict[bytes, str]) -> dict[str, tuple[bytes, bytes]]:
+def parse_options(args: list[bytes], groups: dict[bytes, str]) -> dict[str, tuple[bytes, bytes]]:
     """Returns the given option of each group, with its argument if it takes one."""
     options: dict[str, tuple[bytes, bytes]] = {}
     rest = iter(args)
     for arg in rest:
         option = arg.lower()
         group = groups.get(option)
-        value = next(rest, None) if option in _TIMES or option == b"ifeq" else b""
+        value = next(rest, None) if option in TIMES or option == b"ifeq" else b""
         if group is None or value is None or (group in options and options[group][0] != option):
             raise Error(SYNTAX)
         options[group] = option, value
@@ -95,7 +96,7 @@ def mset(db: Database, args: list[bytes]) -> Reply:
 
 
 @command("setnx", 3, writes=FIRST)
-@command("msetnx", -3, writes=slice(1, None, 2), differences="The keys must have one hash tag.")
+@command("msetnx", -3, writes=slice(1, None, 2), differences=ONE_TAG)
 def msetnx(db: Database, args: list[bytes]) -> Reply:
     if len(args) % 2 and any(db.kind(name) for name in args[1::2]):
         return 0
@@ -124,8 +125,8 @@ def delifeq(db: Database, args: list[bytes]) -> Reply:
 
 @command("getex", -2, reads=FIRST, writes=FIRST)
 def getex(db: Database, args: list[bytes]) -> Reply:
-    expiry, time = _options(args[2:], _GETEX_OPTIONS).get("expiry", _UNSET)
-    ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in _TIMES else 0
+    expiry, time = parse_options(args[2:], GETEX_OPTIONS).get("expiry", _UNSET)
+    ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in TIMES else 0
     value = db.get(args[1])
     if value is None or not expiry:
         return value
@@ -185,20 +186,19 @@ def incr(db: Database, args: list[bytes]) -> Reply:
         if delta > MAX_INTEGER:
             raise Error("ERR decrement would overflow")
     value = db.get(args[1])
-    total = delta if value is None else integer(value) + delta
-    if not -MAX_INTEGER - 1 <= total <= MAX_INTEGER:
-        raise Error("ERR increment or decrement would overflow")
+    total = delta if value is None else integer_sum(integer(value), delta)
     db.update(args[1], b"%d" % total)
     return total
 
 
-@command(
-    "incrbyfloat",
-    3,
-    reads=FIRST,
-    writes=FIRST,
-    differences="Adds in decimal: 1000.1 does not become 1000.09999999999999998. No hexadecimal numbers.",
-)
+def integer_sum(first: int, second: int) -> int:
+    total = first + second
+    if not -MAX_INTEGER - 1 <= total <= MAX_INTEGER:
+        raise Error("ERR increment or decrement would overflow")
+    return total
+
+
+@command("incrbyfloat", 3, reads=FIRST, writes=FIRST, differences=DECIMAL)
 def incrbyfloat(db: Database, args: list[bytes]) -> Reply:
     value = db.get(args[1])
     total = decimal_sum(decimal(b"0" if value is None else value), decimal(args[2]))

@@ -26,6 +26,7 @@ HOT_PATH = (
     "frontends/grpc/unary.py",
     "latency.py",
     "limits.py",
+    "names.py",
     "namespace.py",
     "node",
     "persistence/blocks.py",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cacheservice.node.collections.edit import Cut, Edit, alters, growth, trim_to
+from cacheservice.node.collections.edit import Cut, Edit, alters, growth, merged, trim_to
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, LIST, parse_header
 from cacheservice.node.collections.strings import PackedStrings
 
@@ -64,6 +64,10 @@ class PackedList:
         """Removes the first `count` elements. Returns the edit and the removed elements."""
         stop = min(self.size, count)
         return self._edit([(0, stop, 0)], [], 0), self.elements(0, stop)
+
+    def splice(self, cuts: list[Cut], new: list[bytes]) -> Edit | None:
+        """Replaces ranges of elements, which must not overlap, by the `new` ones."""
+        return self._edit(merged(cuts), new, 0)
 
     def _edit(self, cuts: list[Cut], new: list[bytes], keep: int) -> Edit | None:
         cuts, new = trim_to(cuts, new, self.size, keep)

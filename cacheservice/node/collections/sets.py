@@ -39,6 +39,10 @@ class PackedSet:
         """Returns whether each member is in the set. O(log n) for each."""
         return [row >= 0 for row in self._members.search(members)]
 
+    def member_at(self, row: int) -> bytes:
+        """Returns the member at this position in the order of bytes; 0 <= row < size. O(1)."""
+        return self._members[row]
+
     def page(self, limit: int | None = None, after: bytes = b"") -> list[bytes]:
         """Returns up to `limit` members, ascending by their bytes, beginning after the member `after`.
 
@@ -84,6 +88,11 @@ def union(sets: Iterable[PackedSet]) -> list[bytes]:
     O(m log m), if the sets have m members together.
     """
     return sorted(set().union(*[stored.page() for stored in sets]))
+
+
+def difference(sets: list[PackedSet]) -> list[bytes]:
+    """Returns the members of the first set that no other has, ascending. Costs as much as `union`."""
+    return sorted(set(sets[0].page()).difference(*[stored.page() for stored in sets[1:]]))
 
 
 def intersection(sets: Collection[PackedSet]) -> list[bytes]:

@@ -86,6 +86,10 @@ class PackedSortedSet:
         """Returns the score of the member with this rank; 0 <= rank < size. O(1)."""
         return float64_at(self._packed, self._scores + SCORE_BYTES * rank)
 
+    def member_at(self, rank: int) -> bytes:
+        """Returns the member with this rank; 0 <= rank < size. O(1)."""
+        return self._members[rank]
+
     def ranks_of(self, members: Collection[bytes], *, descending: bool = False) -> list[int | None]:
         """Returns the rank of each member, None if it is absent. One lookup per member.
 
@@ -110,13 +114,22 @@ class PackedSortedSet:
 
         O(log n + members returned).
         """
-        rows = self._between(scores)
+        rows = self.ranks_between(scores)
         stop = None if limit is None else offset + limit
         return self._read((rows[::-1] if descending else rows)[offset:stop])
 
     def count(self, scores: ScoreRange) -> int:
         """Returns the number of members in the score range. O(log n)."""
-        return len(self._between(scores))
+        return len(self.ranks_between(scores))
+
+    def ranks_between(self, scores: ScoreRange) -> range:
+        """Returns the ranks of the members in the score range. O(log n)."""
+        start = self._bisect(scores.low, 0, after_equal=scores.without_low)
+        return range(start, self._bisect(scores.high, start, after_equal=not scores.without_high))
+
+    def count_before(self, member: bytes) -> int:
+        """Returns the number of members with lesser bytes, provided that all scores are equal. O(log n)."""
+        return self._members.place(member, 0, self.size)
 
     def add(
         self, scores: Mapping[bytes, float], rule: AddRule = AddRule.ALWAYS, *, keep: int = 0
@@ -166,7 +179,7 @@ class PackedSortedSet:
 
     def remove_scores(self, scores: ScoreRange) -> tuple[Edit | None, int]:
         """Removes the members in the score range. Returns the edit and the number removed. O(log n)."""
-        return self._without(self._between(scores))
+        return self._without(self.ranks_between(scores))
 
     def _without(self, rows: range) -> tuple[Edit | None, int]:
         return self._edit([(rows.start, rows.stop, 0)] if rows else [], []), len(rows)
@@ -225,10 +238,6 @@ class PackedSortedSet:
     def _ranks(self, start: int, stop: int | None, descending: bool) -> range:
         rows = range(self.size)
         return (rows[::-1] if descending else rows)[start:stop]
-
-    def _between(self, scores: ScoreRange) -> range:
-        start = self._bisect(scores.low, 0, after_equal=scores.without_low)
-        return range(start, self._bisect(scores.high, start, after_equal=not scores.without_high))
 
     def _read(self, rows: range, scored: bool = True) -> Scored:
         """Returns the members in `rows` (step 1 or -1) and, if `scored`, their scores."""

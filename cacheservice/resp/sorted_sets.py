@@ -1,0 +1,415 @@
+"""Commands for sorted sets."""
+
+from __future__ import annotations
+
+import re
+from math import isinf, isnan
+from typing import Final
+
+from cacheservice.names import unescape
+from cacheservice.node.collections.sorted_sets import PackedSortedSet, Scored, ScoreRange
+from cacheservice.resp.database import Database
+from cacheservice.resp.keys import ONE_TAG
+from cacheservice.resp.members import (
+    COMBINES,
+    NOT_POSITIVE,
+    SAMPLES,
+    SCANS,
+    at_least,
+    cardinality_limit,
+    check_combined,
+    check_cursor,
+    counted_keys,
+    has_flag,
+    multi_pop_options,
+    random_rows,
+    rows_between,
+    sample_options,
+    scan_options,
+    sought,
+    storable,
+)
+from cacheservice.resp.protocol import NULL_ARRAY, Error, Pairs, Reply, format_double
+from cacheservice.resp.sets import open_set
+from cacheservice.resp.table import FIRST, SYNTAX, command, integer, wrong_arity
+
+_SCORE: Final = re.compile(rb"[-+]?(?:(\d++\.?\d*+|\.\d++)(?:e[-+]?\d++)?|inf|infinity)", re.IGNORECASE)
+_ADD_FLAGS: Final = frozenset([b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"])
+_AGGREGATES: Final = [b"sum", b"min", b"max"]
+_BY_SCORE: Final = b"byscore"
+_BY_LEX: Final = b"bylex"
+_AFTER_ALL: Final = b"\xff"
+"""Sorts after every stored member, since those are UTF-8."""
+_NEGATIVE_ZERO: Final = "A score of -0 becomes 0."
+
+
+def _open(db: Database, name: bytes) -> PackedSortedSet:
+    stored = db.collection(name)
+    return PackedSortedSet(stored.packed, stored.start)
+
+
+def _score(arg: bytes, error: str = "ERR value is not a valid float") -> float:
+    """Parses a double. Refuses NaN, and digits that overflow or underflow."""
+    parts = _SCORE.fullmatch(arg)
+    if parts is None:
+        raise Error(error)
+    score = float(arg)
+    if (isinf(score) or not score) and (parts[1] or b"").strip(b"0."):
+        raise Error(error)
+    return score
+
+
+def _flat(scored: Scored) -> list[Reply]:
+    flat: list[Reply] = []
+    for at, member in enumerate(scored[0]):
+        flat.append(unescape(member))
+        flat.append(scored[1][at])
+    return flat
+
+
+def _reply(scored: Scored, with_scores: bool) -> Reply:
+    return Pairs(_flat(scored)) if with_scores else [unescape(member) for member in scored[0]]
+
+
+def _store(db: Database, name: bytes, scores: dict[bytes, float]) -> int:
+    db.delete(name)
+    db.edit(name, PackedSortedSet().add(scores)[0])
+    return len(scores)
+
+
+@command(
+    "zadd",
+    -4,
+    reads=lambda args: args[1:2] if b"incr" in _add_flags(args)[0] else [],
+    writes=FIRST,
+    differences=_NEGATIVE_ZERO,
+)
+@command("zincrby", 4, reads=FIRST, writes=FIRST, differences=_NEGATIVE_ZERO)
+def zadd(db: Database, args: list[bytes]) -> Reply:
+    flags, pairs = _add_flags(args)
+    _check_add(flags, pairs)
+    scores = [_score(score) for score in pairs[::2]]
+    found, members = _open(db, args[1]), [storable(member) for member in pairs[1::2]]
+    written: dict[bytes, float] = {}
+    count = 0
+    for member, given, stored in zip(members, scores, found.scores_of(members), strict=True):
+        old = written.get(member, stored)
+        if (b"xx" if old is None else b"nx") in flags:
+            continue
+        score = given + (old or 0.0) if b"incr" in flags else given
+        if isnan(score):
+            raise Error("ERR resulting score is not a number (NaN)")
+        if old is not None and ((b"gt" in flags and score <= old) or (b"lt" in flags and score >= old)):
+            continue
+        written[member] = score
+        if old is None or (b"ch" in flags and score != old):
+            count += 1
+    db.edit(args[1], found.add(written)[0])
+    return written.get(members[0]) if b"incr" in flags else count
+
+
+def _add_flags(args: list[bytes]) -> tuple[set[bytes], list[bytes]]:
+    """Splits the arguments of ZADD or ZINCRBY into the flags, and scores and members in turns."""
+    flags: set[bytes] = {b"incr"} if args[0].lower() == b"zincrby" else set()
+    at = 2
+    while at < len(args) and args[at].lower() in _ADD_FLAGS:
+        flags.add(args[at].lower())
+        at += 1
+    return flags, args[at:]
+
+
+def _check_add(flags: set[bytes], pairs: list[bytes]) -> None:
+    if not pairs or len(pairs) % 2:
+        raise Error(SYNTAX)
+    if b"nx" in flags and b"xx" in flags:
+        raise Error("ERR XX and NX options at the same time are not compatible")
+    if len(flags & {b"nx", b"gt", b"lt"}) > 1:
+        raise Error("ERR GT, LT, and/or NX options at the same time are not compatible")
+    if b"incr" in flags and len(pairs) > 2:
+        raise Error("ERR INCR option supports a single increment-element pair")
+
+
+@command("zrem", -3, writes=FIRST)
+def zrem(db: Database, args: list[bytes]) -> Reply:
+    edit, removed = _open(db, args[1]).remove([sought(member) for member in args[2:]])
+    db.edit(args[1], edit)
+    return removed
+
+
+@command("zcard", 2, reads=FIRST)
+def zcard(db: Database, args: list[bytes]) -> Reply:
+    return _open(db, args[1]).size
+
+
+@command("zscore", 3, reads=FIRST)
+@command("zmscore", -3, reads=FIRST)
+def zscore(db: Database, args: list[bytes]) -> Reply:
+    scores = _open(db, args[1]).scores_of([sought(member) for member in args[2:]])
+    return scores[0] if args[0].lower() == b"zscore" else scores
+
+
+@command("zrank", -3, reads=FIRST)
+@command("zrevrank", -3, reads=FIRST)
+def zrank(db: Database, args: list[bytes]) -> Reply:
+    if len(args) > 4:
+        raise wrong_arity(args[0].lower().decode())
+    with_score, found = has_flag(args[3:], b"withscore"), _open(db, args[1])
+    [row] = found.ranks_of([sought(args[2])])
+    if row is None:
+        return NULL_ARRAY if with_score else None
+    rank = row if args[0].lower() == b"zrank" else found.size - 1 - row
+    reply: list[Reply] = [rank, found.score_at(row)]
+    return reply if with_score else rank
+
+
+@command("zscan", -3, reads=FIRST, differences=SCANS)
+def zscan(db: Database, args: list[bytes]) -> Reply:
+    check_cursor(args[2])
+    members, scores = _open(db, args[1]).by_rank()
+    pattern, with_scores = scan_options(args if members else [])
+    flat: list[bytes] = []
+    for member, score in zip(map(unescape, members), scores, strict=True):
+        if pattern.matches(member):
+            flat += [member, format_double(score)] if with_scores else [member]
+    return [b"0", flat]
+
+
+@command("zrandmember", -2, reads=FIRST, differences=SAMPLES)
+def zrandmember(db: Database, args: list[bytes]) -> Reply:
+    count, with_scores = sample_options(args, b"withscores")
+    found = _open(db, args[1])
+    rows = random_rows(db, found.size, count)
+    members = {row: found.member_at(row) for row in set(rows)}
+    db.keyspace.check_size(sum([len(members[row]) for row in rows]))
+    if args[2:]:
+        return _reply(([members[row] for row in rows], [found.score_at(row) for row in rows]), with_scores)
+    return unescape(members[rows[0]]) if rows else None
+
+
+def _pop(db: Database, name: bytes, lowest: bool, count: int) -> list[Reply]:
+    found = _open(db, name)
+    db.edit(name, found.remove_ranks(0, count, descending=not lowest)[0])
+    return _flat(found.by_rank(0, count, descending=not lowest))
+
+
+@command("zpopmin", -2, reads=FIRST, writes=FIRST)
+@command("zpopmax", -2, reads=FIRST, writes=FIRST)
+def zpop(db: Database, args: list[bytes]) -> Reply:
+    if len(args) > 3:
+        raise Error(SYNTAX)
+    count = at_least(0, args[2], NOT_POSITIVE) if args[2:] else 1
+    flat = _pop(db, args[1], args[0].lower() == b"zpopmin", count)
+    return Pairs(flat) if args[2:] else flat
+
+
+@command("zmpop", -4, reads=counted_keys, writes=counted_keys, differences=ONE_TAG)
+def zmpop(db: Database, args: list[bytes]) -> Reply:
+    lowest, count = multi_pop_options(args, b"min", b"max")
+    for name in counted_keys(args):
+        if flat := _pop(db, name, lowest, count):
+            return [name, [flat[at : at + 2] for at in range(0, len(flat), 2)]]
+    return NULL_ARRAY
+
+
+def _select(
+    db: Database, name: bytes, by: bytes, low: bytes, high: bytes
+) -> tuple[PackedSortedSet, int, int]:
+    """Opens a sorted set, and returns the ranks [start, stop) between two scores, members or ranks."""
+    if by == _BY_SCORE:
+        scores = ScoreRange(_score_bound(low), _score_bound(high), low[:1] == b"(", high[:1] == b"(")
+        found = _open(db, name)
+        rows = found.ranks_between(scores)
+        return found, rows.start, rows.stop
+    if by == _BY_LEX:
+        low, high = _member_bound(low, b"("), _member_bound(high, b"[")
+        found = _open(db, name)
+        start = found.count_before(low)
+        return found, start, max(start, found.count_before(high))
+    first, last, found = integer(low), integer(high), _open(db, name)
+    start, stop = rows_between(first, last, found.size)
+    return found, start, stop
+
+
+def _score_bound(arg: bytes) -> float:
+    number = arg.removeprefix(b"(") or b"0"
+    if not _SCORE.fullmatch(number):
+        raise Error("ERR min or max is not a float")
+    return float(number)
+
+
+def _member_bound(arg: bytes, after: bytes) -> bytes:
+    """Returns the least string beyond a bound. With the bracket `after`, that is its member's successor."""
+    if arg in (b"-", b"+"):
+        return b"" if arg == b"-" else _AFTER_ALL
+    if arg[:1] not in (b"(", b"["):
+        raise Error("ERR min or max not valid string range item")
+    return sought(arg[1:]) + (b"\0" if arg[:1] == after else b"")
+
+
+@command("zcount", 4, reads=FIRST)
+@command("zlexcount", 4, reads=FIRST)
+def zcount(db: Database, args: list[bytes]) -> Reply:
+    by = _BY_SCORE if args[0].lower() == b"zcount" else _BY_LEX
+    _, start, stop = _select(db, args[1], by, args[2], args[3])
+    return stop - start
+
+
+@command("zremrangebyrank", 4, writes=FIRST)
+@command("zremrangebyscore", 4, writes=FIRST)
+@command("zremrangebylex", 4, writes=FIRST)
+def zremrange(db: Database, args: list[bytes]) -> Reply:
+    found, start, stop = _select(db, args[1], args[0].lower().removeprefix(b"zremrange"), args[2], args[3])
+    db.edit(args[1], found.remove_ranks(start, stop)[0])
+    return stop - start
+
+
+class _RangeQuery:
+    """The options of ZRANGE, ZRANGESTORE, or an older command whose name implies some of them."""
+
+    def __init__(self, name: bytes, options: list[bytes]) -> None:
+        is_general = name in (b"zrange", b"zrangestore")
+        self.by = b"" if is_general else name.partition(b"range")[2]
+        self.reverse = name.startswith(b"zrev")
+        self.with_scores = False
+        self.offset, self.limit = 0, -1
+        at = 0
+        while at < len(options):
+            option = options[at].lower()
+            if option == b"withscores" and name != b"zrangestore":
+                self.with_scores = True
+            elif option == b"limit" and at + 2 < len(options):
+                self.offset, self.limit = integer(options[at + 1]), integer(options[at + 2])
+                at += 2
+            elif is_general and option == b"rev" and not self.reverse:
+                self.reverse = True
+            elif is_general and option in (_BY_SCORE, _BY_LEX) and not self.by:
+                self.by = option
+            else:
+                raise Error(SYNTAX)
+            at += 1
+        if self.limit != -1 and not self.by:
+            raise Error(f"{SYNTAX}, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+        if self.with_scores and self.by == _BY_LEX:
+            raise Error(f"{SYNTAX}, WITHSCORES not supported in combination with BYLEX")
+
+    def read(self, db: Database, name: bytes, first: bytes, last: bytes) -> Scored:
+        if self.by and self.reverse:
+            found, low, high = _select(db, name, self.by, last, first)
+            start, stop = found.size - high, found.size - low
+        else:
+            found, start, stop = _select(db, name, self.by, first, last)
+        if self.by:
+            start = stop if self.offset < 0 else min(stop, start + self.offset)
+            stop = stop if self.limit < 0 else min(stop, start + self.limit)
+        return found.by_rank(start, stop, descending=self.reverse)
+
+
+@command("zrange", -4, reads=FIRST)
+@command("zrevrange", -4, reads=FIRST)
+@command("zrangebyscore", -4, reads=FIRST)
+@command("zrevrangebyscore", -4, reads=FIRST)
+@command("zrangebylex", -4, reads=FIRST)
+@command("zrevrangebylex", -4, reads=FIRST)
+def zrange(db: Database, args: list[bytes]) -> Reply:
+    query = _RangeQuery(args[0].lower(), args[4:])
+    return _reply(query.read(db, args[1], args[2], args[3]), query.with_scores)
+
+
+@command("zrangestore", -5, reads=slice(2, 3), writes=FIRST, differences=ONE_TAG)
+def zrangestore(db: Database, args: list[bytes]) -> Reply:
+    members, scores = _RangeQuery(args[0].lower(), args[5:]).read(db, args[2], args[3], args[4])
+    return _store(db, args[1], dict(zip(members, scores, strict=True)))
+
+
+def _inputs(db: Database, name: bytes, args: list[bytes]) -> list[dict[bytes, float]]:
+    """Reads the `counted_keys` of command `name`. The members of a plain set have the score 1."""
+    if integer(args[1]) < 1:
+        raise Error(f"ERR at least 1 input key is needed for '{name.decode()}' command")
+    keys = counted_keys(args)
+    if not keys:
+        raise Error(SYNTAX)
+    check_combined(db, keys)
+    return [
+        dict.fromkeys(open_set(db, key).page(), 1.0)
+        if db.kind(key) == "set"
+        else dict(zip(*_open(db, key).by_rank(), strict=True))
+        for key in keys
+    ]
+
+
+def _combined(db: Database, name: bytes, args: list[bytes]) -> tuple[dict[bytes, float], bool]:
+    """Returns the union, intersection or difference of the keys, and whether WITHSCORES is given."""
+    inputs, is_difference = _inputs(db, name, args), name.startswith(b"zdiff")
+    weights, aggregate, with_scores = [1.0] * len(inputs), b"sum", False
+    at = 2 + len(inputs)
+    while at < len(args):
+        option = args[at].lower()
+        at += 1
+        if option == b"weights" and not is_difference and at + len(inputs) <= len(args):
+            weights = [_score(arg, "ERR weight value is not a float") for arg in args[at : at + len(inputs)]]
+            at += len(inputs)
+        elif (
+            option == b"aggregate"
+            and not is_difference
+            and at < len(args)
+            and args[at].lower() in _AGGREGATES
+        ):
+            aggregate = args[at].lower()
+            at += 1
+        elif option == b"withscores" and not name.endswith(b"store"):
+            with_scores = True
+        else:
+            raise Error(SYNTAX)
+    if is_difference:
+        others = {member for scores in inputs[1:] for member in scores}
+        return {member: score for member, score in inputs[0].items() if member not in others}, with_scores
+    return _aggregated(inputs, weights, aggregate, name.startswith(b"zunion")), with_scores
+
+
+def _aggregated(
+    inputs: list[dict[bytes, float]], weights: list[float], aggregate: bytes, is_union: bool
+) -> dict[bytes, float]:
+    """Combines scores as Redis does: the smallest input first, which decides the rounding; NaN becomes 0."""
+    totals: dict[bytes, float] = {}
+    for _, index in sorted([(len(scores), index) for index, scores in enumerate(inputs)]):
+        for member, score in inputs[index].items():
+            total, new = totals.get(member), score * weights[index]
+            if is_union and isnan(new):
+                new = 0.0
+            if total is not None:
+                if aggregate == b"sum":
+                    new += total
+                elif not (new < total if aggregate == b"min" else new > total):
+                    new = total
+            totals[member] = 0.0 if isnan(new) else new
+    return totals if is_union else {member: totals[member] for member in _common(inputs)}
+
+
+def _common(inputs: list[dict[bytes, float]]) -> set[bytes]:
+    return set(inputs[0]).intersection(*inputs[1:])
+
+
+@command("zunion", -3, reads=counted_keys, differences=COMBINES)
+@command("zinter", -3, reads=counted_keys, differences=COMBINES)
+@command("zdiff", -3, reads=counted_keys, differences=COMBINES)
+def combine(db: Database, args: list[bytes]) -> Reply:
+    scores, with_scores = _combined(db, args[0].lower(), args)
+    rows = sorted([(score, member) for member, score in scores.items()])
+    return _reply(([member for _, member in rows], [row[0] for row in rows]), with_scores)
+
+
+def _stored_inputs(args: list[bytes]) -> list[bytes]:
+    return counted_keys(args[1:])
+
+
+@command("zunionstore", -4, reads=_stored_inputs, writes=FIRST, differences=COMBINES)
+@command("zinterstore", -4, reads=_stored_inputs, writes=FIRST, differences=COMBINES)
+@command("zdiffstore", -4, reads=_stored_inputs, writes=FIRST, differences=COMBINES)
+def combine_and_store(db: Database, args: list[bytes]) -> Reply:
+    return _store(db, args[1], _combined(db, args[0].lower(), args[1:])[0])
+
+
+@command("zintercard", -3, reads=counted_keys, differences=COMBINES)
+def zintercard(db: Database, args: list[bytes]) -> Reply:
+    inputs = _inputs(db, args[0].lower(), args)
+    return min(cardinality_limit(args[2 + len(inputs) :]), len(_common(inputs)))
