@@ -7,7 +7,7 @@ import ssl
 
 import pytest
 
-from cacheservice.rpc.http2.server import PAUSE_SECONDS, HandshakeFailureLog
+from cacheservice.rpc.acceptor import PAUSE_SECONDS, HandshakeFailureLog
 
 
 def failure(reason: str) -> ssl.SSLError:

@@ -15,6 +15,7 @@ from hpack import Decoder
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cacheservice.rpc import acceptor
 from cacheservice.rpc.http2 import frames, protocol, server
 from cacheservice.rpc.http2.connection import MAX_TICKS
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
@@ -296,7 +297,7 @@ async def test_whoever_is_being_accepted_when_it_closes_is_closed() -> None:
 async def test_without_files_to_spare_it_accepts_later(
     port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(server, "ACCEPT_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(acceptor, "ACCEPT_PAUSE_SECONDS", 0.05)
     waiting = stack.enter_context(socket.socket())
     most, ever = resource.getrlimit(resource.RLIMIT_NOFILE)
     stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (most, ever))

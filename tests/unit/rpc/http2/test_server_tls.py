@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from cacheservice.certificates import Certificates, Tls, names_in
-from cacheservice.rpc.http2 import server
+from cacheservice.rpc import acceptor
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
 from tests.certificates import Authority
 from tests.unit.rpc.echo import Echoes
@@ -59,7 +59,7 @@ async def test_it_goes_away_amid_handshakes(encrypted: Any, stack: AsyncExitStac
 async def test_handshakes_count_as_connections(
     tls: Tls, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "HANDSHAKE_SECONDS", 600.0)
+    monkeypatch.setattr(acceptor, "HANDSHAKE_SECONDS", 600.0)
     limit = ConnectionLimit(1, (), b"")
     made = Echoes(lambda: Certificates(tls).server_context(ssl.CERT_REQUIRED), limit)
     stack.push_async_callback(made.close)
@@ -76,7 +76,7 @@ async def test_handshakes_count_as_connections(
 async def test_handshakes_have_a_time_limit(
     encrypted: Any, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "HANDSHAKE_SECONDS", 0.1)
+    monkeypatch.setattr(acceptor, "HANDSHAKE_SECONDS", 0.1)
     made, port = encrypted
     client = await connected(stack, port, b"\x16\x03\x01")
     assert await client.is_closed()

@@ -1,0 +1,207 @@
+"""Listens on a TCP port, and performs the TLS handshakes of new connections."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import socket
+import ssl
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Any, Final, TypeVar
+
+_log = logging.getLogger(__name__)
+
+HANDSHAKE_SECONDS = 10.0
+TLS_SHUTDOWN_SECONDS = 1.0
+BACKLOG = 1_024
+ACCEPT_PAUSE_SECONDS = 1.0
+ADDRESS_UNAVAILABLE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""Errors that mean that the machine does not have one of a host's addresses, such as ::1 without IPv6."""
+
+LOG_SECONDS = 10.0
+"""Minimum time between two warnings that a connection was not accepted."""
+
+Item = TypeVar("Item")
+
+
+class Acceptor(ABC):
+    """The base of a server. `tls` returns the TLS context for each new connection; None means plaintext."""
+
+    def __init__(self, tls: Callable[[], ssl.SSLContext] | None) -> None:
+        self._tls = tls
+        self._refused = HandshakeFailureLog()
+        self._logs_at = 0.0
+        self._handshakes: dict[asyncio.Task[None], None] = {}
+        self._listening: list[socket.socket] = []
+        self._pauses: dict[socket.socket, asyncio.TimerHandle] = {}
+        self._is_going_away = False
+
+    def bind(self, host: str, port: int) -> int:
+        """Listens at all addresses of the host, and returns the port; for port 0, any free one is chosen.
+
+        Connections wait until `start` is called. Raises OSError if the address cannot be used.
+        """
+        missing: OSError | None = None
+        for family, address in _addresses(host, port):
+            try:
+                listening = _listening(family, address, port)
+            except OSError as error:
+                if error.errno not in ADDRESS_UNAVAILABLE:
+                    raise
+                missing = error
+            else:
+                self._listening.append(listening)
+                port = int(listening.getsockname()[1])
+        if missing is not None and not self._listening:
+            raise missing
+        return port
+
+    def start(self) -> None:
+        """Starts to accept connections, beginning with those that are already waiting."""
+        for listening in self._listening:
+            self._listen(listening)
+
+    def unbind(self) -> None:
+        """Stops listening. Accepts the connections that are waiting first, because they would be reset."""
+        self._is_going_away = True
+        for pause in self._pauses.values():
+            pause.cancel()
+        for listening in self._listening:
+            asyncio.get_running_loop().remove_reader(listening)
+            with suppress(OSError):
+                while self._accept_connection(listening):
+                    pass
+            listening.close()
+        self._listening.clear()
+
+    @abstractmethod
+    def _protocol(self) -> asyncio.BaseProtocol:
+        """Returns the protocol for a new connection."""
+
+    @abstractmethod
+    def _max_handshakes(self) -> float:
+        """Returns how many handshakes may be in progress now. Beyond that, the oldest is cancelled."""
+
+    def _warn(self, message: str, detail: object) -> None:
+        """Logs a warning, at most once per LOG_SECONDS."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._logs_at:
+            self._logs_at = now + LOG_SECONDS
+            _log.warning(message, detail)
+
+    def _listen(self, listening: socket.socket) -> None:
+        asyncio.get_running_loop().add_reader(listening, self._on_readable, listening)
+
+    def _on_readable(self, listening: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            self._accept_connection(listening)
+            self._limit_handshakes()
+        except OSError as error:
+            # For example, too many files are open.
+            self._warn("cannot accept a connection: %s", error)
+            loop.remove_reader(listening)
+            self._pauses[listening] = loop.call_later(ACCEPT_PAUSE_SECONDS, self._listen, listening)
+
+    def _accept_connection(self, listening: socket.socket) -> bool:
+        """Accepts one connection and starts its handshake. Returns False if none is waiting."""
+        try:
+            accepted, caller = listening.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            return False
+        accepted.setblocking(False)
+        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        task = asyncio.create_task(self._handshake(accepted, str(caller[0])))
+        self._handshakes[task] = None
+        task.add_done_callback(lambda _: self._handshakes.pop(task, None))
+        return True
+
+    def _limit_handshakes(self) -> None:
+        if len(self._handshakes) > self._max_handshakes():
+            pop_oldest(self._handshakes).cancel()
+
+    async def _handshake(self, accepted: socket.socket, caller: str) -> None:
+        """Sets up a connection, over TLS with the current certificates."""
+        loop = asyncio.get_running_loop()
+        options: dict[str, Any] = {}
+        if self._tls is not None:
+            options = {
+                "ssl": self._tls(),
+                "ssl_handshake_timeout": HANDSHAKE_SECONDS,
+                "ssl_shutdown_timeout": TLS_SHUTDOWN_SECONDS,
+            }
+        try:
+            await loop.connect_accepted_socket(self._protocol, accepted, **options)
+        except OSError as error:
+            self._refused.add(caller, error)
+
+
+def pop_oldest(items: dict[Item, None]) -> Item:
+    oldest = next(iter(items))
+    del items[oldest]
+    return oldest
+
+
+def _addresses(host: str, port: int) -> list[tuple[socket.AddressFamily, str]]:
+    """Returns the distinct addresses of the host."""
+    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    return list(dict.fromkeys((family, str(address[0])) for family, *_, address in found))
+
+
+def _listening(family: socket.AddressFamily, address: str, port: int) -> socket.socket:
+    """Opens a listening socket. As in grpcio, the IPv6 wildcard address also accepts IPv4."""
+    is_all = family == socket.AF_INET6 and ip_address(address).is_unspecified
+    listener = socket.create_server((address, port), family=family, backlog=BACKLOG, dualstack_ipv6=is_all)
+    listener.setblocking(False)
+    return listener
+
+
+PAUSE_SECONDS: Final = 60.0
+"""Minimum time between two log lines about the same kind of handshake failure."""
+_PROBLEMS: Final = {
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it has no certificate",
+    "WRONG_VERSION_NUMBER": "it does not use TLS",
+    "HTTP_REQUEST": "it does not use TLS",
+}
+
+
+class HandshakeFailureLog:
+    """Logs why TLS handshakes fail, each cause at most once per PAUSE_SECONDS."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._logged_at: dict[str, float] = {}
+        self._suppressed: dict[str, int] = {}
+
+    def add(self, caller: str, error: OSError) -> None:
+        """Logs a failed handshake. A plain disconnect, as from a port probe, is logged at DEBUG level."""
+        if not isinstance(error, ssl.SSLError):
+            _log.debug("%s aborted the TLS handshake: %s", caller, error)
+            return
+        problem = _problem(error)
+        now = self._clock()
+        if now - self._logged_at.get(problem, -PAUSE_SECONDS) < PAUSE_SECONDS:
+            self._suppressed[problem] = self._suppressed.get(problem, 0) + 1
+            return
+        self._logged_at[problem] = now
+        before = self._suppressed.pop(problem, 0)
+        _log.warning("refused %s: %s%s", caller, problem, f" ({before} more since then)" if before else "")
+
+
+def _problem(error: ssl.SSLError) -> str:
+    """Describes a handshake error. The set of descriptions is small, so they can be dictionary keys."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is not accepted: {error.verify_message}"
+    reason = error.reason or "UNKNOWN"
+    if "_ALERT_" in reason:
+        return f"it does not accept this node's certificate: {_plain(reason.partition('_ALERT_')[2])}"
+    return _PROBLEMS.get(reason, _plain(reason))
+
+
+def _plain(reason: str) -> str:
+    return reason.lower().replace("_", " ")
