@@ -205,7 +205,10 @@ class Parser:
             self._needed = 0
 
     def next_command(self) -> list[bytes] | None:
-        """Returns a command's name and arguments, or None if it needs more input. Raises ProtocolError."""
+        """Returns a command's name and arguments, or None if it needs more input.
+
+        Raises ProtocolError, and does so again if it is called again.
+        """
         while self._later_bytes >= self._needed:
             if self._needed or self._needs_newline or not self._data:
                 if not self._later_bytes:
@@ -250,6 +253,7 @@ class Parser:
                 self._wait(start, end + 2 - len(data))
                 return None
             if data[end] != ord("\r") or data[end + 1] != ord("\n"):
+                self._at = start
                 raise ProtocolError("invalid CRLF in request")
             arguments.append(data[self._at : end])
             self.command_bytes += size + ARGUMENT_OVERHEAD
@@ -285,8 +289,8 @@ class Parser:
             self._wait(start, 0 if b"\n" in self._later else start + limit - len(data))
             self._needs_newline = True
             return None
-        self._at = end + 1
         words = _words(data[start:end].strip())
+        self._at = end + 1
         self.command_bytes = end - start + len(words) * ARGUMENT_OVERHEAD
         return words
 

@@ -37,6 +37,7 @@ from cacheservice.latency import CallWaits
 from cacheservice.rpc.deadlines import CLOCK_ID, DEADLINE_HEADER, clock_ms
 from cacheservice.rpc.http2.dispatch import UNKNOWN_CALLERS as UNKNOWN_CALLERS
 from cacheservice.rpc.http2.headers import CallStatus, Metadata, trailers
+from cacheservice.rpc.http2.memory_budget import ConnectionBudget as ConnectionBudget
 from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
 from cacheservice.wire import status_code, to_status
 

@@ -18,6 +18,7 @@ from cacheservice.frontends.grpc.exchange import Exchange
 from cacheservice.frontends.grpc.health import HealthServicer
 from cacheservice.frontends.grpc.pubsub import TopicServicer
 from cacheservice.frontends.http.endpoints import http_server
+from cacheservice.frontends.resp.listener import RedisListener
 from cacheservice.membership import PROTOCOL, Member, Membership, MembershipConfig, Phase
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.node import Node
@@ -115,6 +116,8 @@ class NodeServer:
         self._server, self._health_server = rpc_servers(
             settings, options, self._buffers.of_clients, self._access
         )
+        tls = self._certificates and partial(self._certificates.server_context, options.client_certificates)
+        self._redis = RedisListener(settings, tls, self._buffers.of_clients, self._telemetry.redis)
         self._admission = Admission(settings.max_in_flight)
         self._loops: list[asyncio.Task[None]] = []
         self._draining: asyncio.Task[Drained] | None = None
@@ -125,6 +128,7 @@ class NodeServer:
         self.port = 0
         self.health_port = 0
         self.http_port = 0
+        self.redis_port = 0
         self._snapshots = Snapshots(persistence_config(settings), self._clock, len(siblings))
         self._training = TrainingThread()
         self.name_taken: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -225,6 +229,7 @@ class NodeServer:
             self._pubsub.topics,
         )
         await self._http_server.start()
+        self._redis.serve(self._gateway)
         loops: dict[str, Callable[[], Awaitable[None]]] = {
             "store": partial(maintain_store, self._node.shard, clock),
             "agreement": self._node.agreement.run,
@@ -332,6 +337,7 @@ class NodeServer:
             await self.drain(self._settings.drain_seconds)
         finally:
             self._missing_replicas.close()
+            await self._redis.stop(_FINISH_SECONDS)
             self._watches.close()
             self._pubsub.close()
             self._cluster.close()
@@ -354,9 +360,12 @@ class NodeServer:
             self.port = bind(self._server.bind, settings.listen)
             if settings.health_listen is not None:
                 self.health_port = bind(self._health_server.bind, settings.health_listen)
+            if settings.redis_listen is not None:
+                self.redis_port = bind(self._redis.bind, settings.redis_listen)
             if settings.http_listen is not None:
                 self.http_port = bind(self._http_server.bind, settings.http_listen)
         except OSError:
+            self._redis.unbind()
             await self._server.stop(0)
             await self._health_server.stop(0)
             raise
@@ -379,7 +388,7 @@ class NodeServer:
         )
         self._pubsub = PubSub(node, self._transport.topics, clock, settings, admission)
         timeout_ms = round(settings.default_timeout_seconds * 1_000)
-        gateway = Gateway(
+        gateway = self._gateway = Gateway(
             node, self._access, admission, cluster_scan, self._watches, self._pubsub, timeout_ms
         )
         exchange = Exchange(gateway, self._bounds, self._telemetry.timed, slow_calls.of_client)

@@ -75,6 +75,7 @@ _PORTS_APART = (
     ("listen", "http_listen"),
     ("advertise", "http_listen"),
     ("health_listen", "http_listen"),
+    *((name, "redis_listen") for name in ("listen", "advertise", "health_listen", "http_listen")),
 )
 """Settings whose ports must not overlap with several workers."""
 
@@ -238,6 +239,9 @@ class Settings(LoadSettings, BaseSettings):
     /healthz and /readyz. By default there is none."""
     http_keys: Literal["hidden", "shown"] = "hidden"
     """Whether the status page lists hot and big keys. Anyone who can reach http_listen can then read them."""
+    redis_listen: Address | None = None
+    """HOST:PORT of an additional port that speaks the Redis protocol, with the same TLS and access file as
+    listen. By default there is none."""
     zone: Annotated[str, Field(max_length=MAX_NAME_LENGTH)] = ""
     """The node's availability zone, or its rack or room. Replicas are placed in different zones if
     possible."""
@@ -247,8 +251,8 @@ class Settings(LoadSettings, BaseSettings):
     """
     workers: Annotated[int, Field(ge=1, le=MAX_WORKERS)] = 1
     """Number of processes to serve with. Each is a member of the cluster. With more than one, they are called
-    node_id with -w0, -w1 and so on, use consecutive ports from those of listen, advertise, health_listen and
-    http_listen, and divide max_memory equally; all other settings apply to each worker."""
+    node_id with -w0, -w1 and so on, use consecutive ports from those of listen, advertise, health_listen,
+    http_listen and redis_listen, and divide max_memory equally; all other settings apply to each worker."""
     weight: Annotated[int, Field(ge=1, le=100)] = 1
     """The node's share of the keys, relative to other nodes."""
     max_memory: Annotated[Size, Field(ge=MIN_MEMORY)] = ByteSize(256 * MiB)
@@ -295,7 +299,8 @@ class Settings(LoadSettings, BaseSettings):
     max_connections: Annotated[int, Field(ge=1, le=1_000_000)] | None = None
     """Maximum number of client connections, in each worker. Calls on further connections are refused with
     RESOURCE_EXHAUSTED; other nodes and health checks are exempt. The default is somewhat below the process's
-    limit on open files, and at most 10,000."""
+    limit on open files, and at most 10,000. The Redis port admits as many again, and the two ports then
+    share the open files."""
     default_timeout_seconds: Annotated[float, Field(gt=0, le=3600, allow_inf_nan=False)] = 5.0
     """Deadline of client requests that have none."""
     forward_timeout_seconds: Annotated[float, Field(gt=0, le=60, allow_inf_nan=False)] = 1.0
@@ -445,7 +450,8 @@ class Settings(LoadSettings, BaseSettings):
     def connection_limit(self) -> int:
         """max_connections or its default."""
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        return self.max_connections or min(MAX_CONNECTIONS, max(1, files // 4, (files - 128) * 9 // 10))
+        per_port = max(files // 4, (files - 128) * 9 // 10) // (2 if self.redis_listen else 1)
+        return self.max_connections or min(MAX_CONNECTIONS, max(1, per_port))
 
     @property
     def connection_bytes(self) -> int:
@@ -554,7 +560,7 @@ def _check_workers(settings: Settings) -> None:
         raise ValueError(f"node_id must be at most {longest} characters with {settings.workers} workers")
     if settings.max_memory < settings.workers * MIN_MEMORY:
         raise ValueError(f"max_memory must be at least 1 MiB for each of {settings.workers} workers")
-    for name in ("listen", "advertise", "health_listen", "http_listen"):
+    for name in ("listen", "advertise", "health_listen", "http_listen", "redis_listen"):
         address = getattr(settings, name)
         if address is None:
             continue

@@ -20,6 +20,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import (
     Delete,
     Get,
+    GetOutcome,
     GetResult,
     Operation,
     RenewResult,
@@ -51,12 +52,14 @@ __all__ = [
     "FenceKind",
     "Gateway",
     "Get",
+    "GetOutcome",
     "GetResult",
     "MaybeDeferred",
     "Operation",
     "Reads",
     "RenewResult",
     "Result",
+    "Row",
     "Set",
     "Transaction",
     "TransactionResult",
@@ -118,6 +121,27 @@ class Gateway:
         if not self._has_rules:
             return _anonymous(user_agent[:MAX_NAME_LENGTH])
         return self._access.authenticate(certificate_names, authorization)
+
+    def account_of(self, certificate_names: tuple[str, ...], authorization: str) -> str | None:
+        """Returns the application with these credentials; "" for a trusted caller, None if unknown."""
+        account: str | None = self._access.account_of(certificate_names, authorization)
+        return account
+
+    def is_open(self) -> bool:
+        """Whether this node has joined its cluster, and admits requests."""
+        return self._admission.is_open
+
+    def primary_of(self, key: str) -> str:
+        """Returns the id of the key's primary, or "", as a hint for forming batches."""
+        return self._ownership.primary_of(key)
+
+    def usage(self, caller: Caller) -> dict[str, int]:
+        """Returns the counters of this node's store; zeros unless the caller may read all keys."""
+        parts = list(self._node.shard.store.parts.values()) if self.may_read(caller, "") else []
+        usage = {"entries": sum(map(len, parts)), "bytes": sum([part.bytes for part in parts])}
+        for name in ("hits", "misses", "evictions", "expirations"):
+            usage[name] = sum([getattr(part.stats, name) for part in parts])
+        return usage
 
     def may_read(self, caller: Caller, prefix: str) -> bool:
         """Whether the caller may read all keys that start with `prefix`."""

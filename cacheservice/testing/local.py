@@ -68,6 +68,11 @@ class LocalCluster:
         """HOST:PORT of each running node, in the order in which the nodes were started."""
         return list(self._addresses.values())
 
+    @property
+    def redis_urls(self) -> list[str]:
+        """redis://127.0.0.1:PORT of each running node. Needs the setting `redis_listen="127.0.0.1:0"`."""
+        return [f"redis://127.0.0.1:{each.redis_port}" for each in self.servers.values() if each.redis_port]
+
     async def add(self, node_id: str, **settings: Any) -> str:
         """Starts another node, and returns its address once it has received its share of the entries.
 

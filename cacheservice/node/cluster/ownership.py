@@ -208,6 +208,9 @@ class Ownership:
         layout = self._only_layout or self._layouts.get(self._namespaces.of(key).guarantee)
         return _UNKNOWN if layout is None else layout.holders(key)
 
+    def primary_of(self, key: str) -> str:
+        return self._node_id if self.is_stable and self._member_count == 1 else self.holders(key).primary
+
     def is_primary(self, key: str) -> bool:
         return self.joined > 0 and self.holders(key).primary == self._node_id
 

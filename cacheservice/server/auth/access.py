@@ -303,11 +303,16 @@ class Access:
 
     def account_of_call(self, call: Identity) -> str:
         """Returns the account for an open call or its connection. Callers that are unknown share one."""
+        account = self.account_of(call.peer_names, call.headers.get("authorization", ""))
+        return UNKNOWN_CALLERS if account is None else account
+
+    def account_of(self, certificate_names: tuple[str, ...], authorization: str) -> str | None:
+        """Returns the account for these credentials, or None if they are unknown. Counts no refusal."""
         if self._file is None:
             return UNRESTRICTED
-        principal = self._find(call.peer_names, call.headers.get("authorization", ""))
+        principal = self._find(certificate_names, authorization)
         if principal is None:
-            return UNKNOWN_CALLERS
+            return None
         return principal.name if principal.role == "application" else UNRESTRICTED
 
     def account(self, caller: Caller, on_behalf_of: str = "") -> str:

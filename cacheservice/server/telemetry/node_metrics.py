@@ -26,6 +26,7 @@ from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers, resident_bytes
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
+from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
@@ -76,7 +77,9 @@ class NodeMetrics:
         slow_calls: SlowCalls,
         settings: Settings,
         certificates: Certificates | None,
+        redis: RedisStats,
     ) -> None:
+        self._redis = redis
         self._settings = settings
         self._certificates = certificates
         self._access = access
@@ -122,6 +125,8 @@ class NodeMetrics:
         self._disk(series)
         self._credentials(series)
         self._process(series)
+        if self._settings.redis_listen is not None:
+            self._redis.collect(series)
         series.histogram(
             "rpc.server.call.duration", "Duration of unary calls, on the server.", self._durations.calls
         )

@@ -26,6 +26,7 @@ from cacheservice.server.readiness import Health
 from cacheservice.server.telemetry.cluster_report import ClusterReport
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
 from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_environment
+from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BeginBatch, LoopDelay, TimedBatches, timed, with_slow_log
 from cacheservice.server.telemetry.tracing import Tracing
@@ -52,6 +53,7 @@ class NodeTelemetry:
         self._is_enabled = (settings.http_listen, self._exporter, self._tracing) != (None, None, None)
         self._durations = Durations()
         self.slow_calls = SlowCalls()
+        self.redis = RedisStats(self.slow_calls)
         self._delay = LoopDelay(self._durations.loop)
         self._metrics: NodeMetrics | None = None
         self._push: MetricsPusher | None = None
@@ -107,6 +109,7 @@ class NodeTelemetry:
             self.slow_calls,
             self._settings,
             self._certificates,
+            self.redis,
         )
         self._report = ClusterReport(self._settings, node, gossip, channels)
         self._delay.start()

@@ -1,0 +1,286 @@
+"""Executes the pipelines of all connections together, once per turn of the event loop.
+
+Requests of one caller, kind and primary form a batch. Fifty clients without pipelining thus share one message
+to another node, and a primary that hangs delays only the connections that need it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from random import SystemRandom
+from time import monotonic
+from typing import Any, Final
+
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, WrongKind
+from cacheservice.frontends.resp.errors import error_reply, outcome_of
+from cacheservice.frontends.resp.requests import GET, READ, SET, WRITE, Request
+from cacheservice.latency import CallWaits, waits_of_next_call
+from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
+from cacheservice.resp.protocol import OK, Reply, encode
+from cacheservice.rpc.server import ConnectionBudget, no_room
+from cacheservice.server.gateway import Caller, Deferred, Gateway, GetOutcome, Reads, Set, Writes, then
+from cacheservice.server.telemetry.redis_stats import RedisStats
+
+MAX_WINDOW_KEYS: Final = 256
+MAX_WINDOW_BYTES: Final = 256 * 1024
+"""Limits of the requests that a connection has in flight. The last one may exceed them."""
+FREE_BYTES: Final = 4 * 1024
+"""Bytes of requests, and of replies, that a connection may hold without charging its budget."""
+TURN_SECONDS: Final = 0.002
+"""Time after which further work waits for the next turn of the event loop."""
+
+_HIT: Final = int(GetOutcome.HIT)
+_METHODS: Final = ("redis/get", "redis/set", "redis/read", "redis/write")
+
+
+class Window:
+    """The requests that one connection has in flight, in the order of their replies.
+
+    Requests share a key only if they travel in one batch and are idempotent. Otherwise a retry after a
+    failover could see the effect of a later command.
+    """
+
+    def __init__(
+        self, caller: Caller, version: int, budget: ConnectionBudget, on_done: Callable[[], None]
+    ) -> None:
+        self.caller = caller
+        self.version = version
+        self.requests: list[Request] = []
+        self.request_bytes = 0
+        self._budget = budget
+        self._on_done = on_done
+        self._kinds: dict[str, int] = {}
+        self.key_count = 0
+        self._in_flight = 0
+        self._reply_bytes = 0
+        self._has_postponed = False
+        self.is_retry = False
+
+    def add(self, request: Request, size: int) -> bool:
+        """Adds a request of `size` bytes. Returns False if it must wait for the next window."""
+        if self.key_count >= MAX_WINDOW_KEYS or self.request_bytes >= MAX_WINDOW_BYTES:
+            return False
+        keys, kinds = request.keys, self._kinds
+        kind = request.kind if len(keys) == 1 else WRITE
+        for key in keys:
+            if key in kinds and (kind == WRITE or kinds[key] != kind):
+                return False
+        for key in keys:
+            kinds[key] = kind
+        self.requests.append(request)
+        self.key_count += len(keys)
+        self.request_bytes += size
+        return True
+
+    def start(self) -> list[Request]:
+        """Returns the requests to execute: at first all, and then the postponed ones, one at a time."""
+        self.is_retry = self._has_postponed
+        started = self.requests[:1] if self.is_retry else self.requests
+        self._in_flight = len(started)
+        return started
+
+    def complete(self, request: Request, reply: bytes) -> None:
+        """Records a reply. A read is postponed if there is no memory for it, or another one is postponed."""
+        before = self._reply_bytes
+        charge = _charged(before + len(reply)) - _charged(before)
+        if request.kind == GET or request.kind == READ:
+            if not self.is_retry and (self._has_postponed or (charge and not self._budget.has_room(charge))):
+                self._postpone()
+                return
+            if len(reply) > FREE_BYTES and self._budget.shared_budget.is_overdrawn_by(charge):
+                self.fail(request, no_room())
+                return
+        if charge:
+            self._budget.hold(charge)
+        self._reply_bytes += len(reply)
+        request.reply = reply
+        self._finish_one()
+
+    def fail(self, request: Request, error: Exception) -> None:
+        if isinstance(error, AnswerTooLarge) and not self.is_retry:
+            self._postpone()
+        else:
+            self.complete(request, encode(error_reply(error), self.version))
+
+    def take_replies(self) -> list[bytes]:
+        """Removes the requests before the first postponed one, and returns their replies."""
+        replies: list[bytes] = []
+        left = self._reply_bytes
+        for request in self.requests:
+            if request.reply is None:
+                break
+            replies.append(request.reply)
+            left -= len(request.reply)
+        self.requests = self.requests[len(replies) :]
+        self.release(left)
+        return replies
+
+    def release(self, left: int = 0) -> None:
+        """Returns the memory of the replies to the budget, except for `left` bytes."""
+        if self._reply_bytes > FREE_BYTES:
+            self._budget.free(_charged(self._reply_bytes) - _charged(left))
+        self._reply_bytes = left
+
+    def _postpone(self) -> None:
+        self._has_postponed = True
+        self._finish_one()
+
+    def _finish_one(self) -> None:
+        self._in_flight -= 1
+        if not self._in_flight:
+            self._on_done()
+
+
+def _charged(size: int) -> int:
+    return size if size > FREE_BYTES else 0
+
+
+class _Batch:
+    """Requests for one call of the gateway, and the window of each."""
+
+    def __init__(self, caller: Caller, kind: int) -> None:
+        self.caller = caller
+        self.kind = kind
+        self.requests: list[Request] = []
+        self.windows: list[Window] = []
+
+    def deliver(self, results: Any) -> None:
+        row = 0
+        for index, request in enumerate(self.requests):
+            window = self.windows[index]
+            outcome: object
+            if isinstance(results, Reads):
+                outcome = _values(results, row, request, window.version)
+            elif isinstance(results, Writes):
+                outcome = _confirmation(results, row, request)
+            else:
+                result = results if isinstance(results, Exception) else results[index]
+                outcome = result if isinstance(result, Exception) else result.response[0]
+            row += len(request.keys)
+            if isinstance(outcome, bytes):
+                window.complete(request, outcome)
+            else:
+                assert isinstance(outcome, Exception)
+                window.fail(request, outcome)
+
+
+def _values(reads: Reads, first: int, request: Request, version: int) -> bytes | CacheServiceError:
+    values: list[Reply] = []
+    for row in range(first, first + len(request.keys)):
+        if reads.outcomes[row] == _HIT:
+            values.append(reads.values[row])
+        elif row in reads.errors and not (request.is_array and isinstance(reads.errors[row], WrongKind)):
+            return reads.errors[row]
+        else:
+            values.append(None)
+    return encode(values if request.is_array else values[0], version)
+
+
+def _confirmation(writes: Writes, first: int, request: Request) -> bytes | CacheServiceError:
+    for row in range(first, first + len(request.keys)):
+        if row in writes.errors:
+            return writes.errors[row]
+    return OK.encoded
+
+
+class Batcher:
+    """Collects windows, and executes them in the order of their arrival when the sockets have been read."""
+
+    def __init__(self, gateway: Gateway, stats: RedisStats) -> None:
+        self._gateway = gateway
+        self._stats = stats
+        self._soon = asyncio.get_running_loop().call_soon
+        self._waiting: list[Window] = []
+        self._is_scheduled = False
+        self._next_request_id = SystemRandom().randrange(1, 1 << 61)
+
+    def submit(self, window: Window) -> None:
+        self._waiting.append(window)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._soon(self._turn)
+
+    def _turn(self) -> None:
+        until = monotonic() + TURN_SECONDS
+        try:
+            while self._waiting:
+                for batch in self._next_batches():
+                    self._begin(batch)
+                if self._waiting and monotonic() > until:
+                    break
+        finally:
+            self._is_scheduled = len(self._waiting) > 0
+            if self._is_scheduled:
+                self._soon(self._turn)
+
+    def _next_batches(self) -> list[_Batch]:
+        """Takes as many whole windows as fit into a message. Large requests and retries travel alone."""
+        batches: dict[object, _Batch] = {}
+        batch: _Batch | None = None
+        last_primary = ""
+        taken = keys = size = 0
+        for window in self._waiting:
+            if taken and (
+                keys + window.key_count > MAX_COMBINED or size + window.request_bytes > MAX_COMBINED_BYTES
+            ):
+                break
+            taken += 1
+            keys += window.key_count
+            size += window.request_bytes
+            for request in window.start():
+                if window.is_retry or len(request.keys) > MAX_WINDOW_KEYS:
+                    primary = f"\0{len(batches)}"
+                else:
+                    primary = self._gateway.primary_of(request.keys[0]) if len(request.keys) == 1 else ""
+                if (
+                    batch is None
+                    or batch.caller is not window.caller
+                    or batch.kind != request.kind
+                    or primary != last_primary
+                ):
+                    group: object = (window.caller, request.kind, primary)
+                    batch, last_primary = batches.get(group), primary
+                    if batch is None:
+                        batch = batches[group] = _Batch(window.caller, request.kind)
+                batch.requests.append(request)
+                batch.windows.append(window)
+        self._waiting = self._waiting[taken:]
+        return list(batches.values())
+
+    def _begin(self, batch: _Batch) -> None:
+        began, waits = monotonic(), waits_of_next_call(monotonic)
+        try:
+            results = self._execute(batch)
+        except Exception as error:
+            results = error_reply(error)
+        if isinstance(results, Deferred):
+            waits.is_taken = True
+            results.future.add_done_callback(partial(self._end, batch, results, began, waits))
+        else:
+            self._end(batch, results, began, waits)
+
+    def _end(self, batch: _Batch, results: object, began: float, waits: CallWaits, _: object = None) -> None:
+        self._stats.record_batch(
+            _METHODS[batch.kind], batch.requests[0].keys[0], batch.caller.name, waits, monotonic() - began
+        )
+        batch.deliver(outcome_of(results) if isinstance(results, Deferred) else results)
+
+    def _execute(self, batch: _Batch) -> object:
+        gateway, caller, requests = self._gateway, batch.caller, batch.requests
+        if batch.kind == GET:
+            return gateway.get_many(
+                caller, [key for each in requests for key in each.keys], None, values_only=True
+            )
+        if batch.kind != SET:
+            return gateway.execute(caller, [each.transaction for each in requests if each.transaction], None)
+        rows = [row for each in requests for row in each.rows]
+        first_id = self._next_request_id
+        self._next_request_id += len(rows)
+        if not gateway.any_strict(rows):
+            return gateway.set_many(caller, rows, None, range(first_id, self._next_request_id))
+        writes = [Set(row[0], row[1], row[2]) for row in rows]
+        for offset, write in enumerate(writes):
+            write.request_id = first_id + offset
+        return then(gateway.execute(caller, writes, None), Writes.of)

@@ -1,0 +1,153 @@
+"""Limits the number of clients and their memory.
+
+RESP cannot refuse a command that is still arriving, nor take back a reply. So when pausing is not enough, a
+client is disconnected, as with Redis's `maxmemory-clients`.
+"""
+
+from __future__ import annotations
+
+from random import SystemRandom
+from typing import Final
+
+from cacheservice.rpc.server import ConnectionBudget, MemoryBudget
+from cacheservice.server.telemetry.redis_stats import RedisStats
+
+LARGE_BYTES: Final = 64 * 1024
+"""Unparsed input beyond which a client may have to wait."""
+PATIENCE_SECONDS: Final = 10
+"""Time to authenticate; and for which a client may hold scarce memory without making progress."""
+_MIN_EVICTED_BYTES: Final = 8 * 1024
+
+
+class Client:
+    """The part of a connection that `Clients` manages."""
+
+    def __init__(self, budget: ConnectionBudget) -> None:
+        self.budget = budget
+        self.id = 0
+        self.account: str | None = None
+        """The application that is charged; "" for a trusted client, and None before authentication."""
+        self.is_busy = False
+        """Whether the client waits for the node."""
+        self.age_seconds = 0
+        self.idle_seconds = 0
+        self.stalled_seconds = 0
+
+    def regulate(self) -> None:
+        raise NotImplementedError
+
+    def is_revoked(self) -> bool:
+        raise NotImplementedError
+
+    def abort(self) -> None:
+        raise NotImplementedError
+
+
+class Clients:
+    """The open connections. At most `limit` are authenticated, and a small reserve of others may try to."""
+
+    def __init__(self, limit: int, budget: MemoryBudget, stats: RedisStats) -> None:
+        self.limit = limit
+        self.budget = budget
+        self.by_id: dict[int, Client] = {}
+        self._stats = stats
+        self._last_id = SystemRandom().randrange(1 << 48)
+        """Random, so that an id from another node names no client here."""
+        self._admitted: dict[str, dict[Client, None]] = {}
+        """By account, the oldest first."""
+        self._anonymous: dict[Client, int] = {}
+        """The clients that are not admitted, with the age by which they must be."""
+        self._uploads: dict[str | None, dict[Client, None]] = {}
+        """By account, the clients in the middle of a large command, in the order in which they began."""
+
+    def room(self) -> int:
+        """Returns how many connections may be waiting for admission."""
+        return self.limit - (len(self.by_id) - len(self._anonymous)) + 8 + self.limit // 16
+
+    def add(self, client: Client) -> None:
+        client.id = self._last_id = self._last_id + 1
+        self.by_id[client.id] = client
+        self._stats.accepted += 1
+        self._stats.connections += 1
+        self.await_login(client)
+
+    def await_login(self, client: Client) -> None:
+        self._vacate(client)
+        self._anonymous.setdefault(client, client.age_seconds + PATIENCE_SECONDS)
+        if len(self._anonymous) > self.room():
+            self.drop(next(iter(self._anonymous)), "limit")
+
+    def admit(self, client: Client, account: str) -> bool:
+        """Gives a client a place, if need be that of an application with more than its share."""
+        if client.id not in self.by_id:
+            return False
+        own = self._admitted.setdefault(account, {})
+        if client.account is None and len(self.by_id) - len(self._anonymous) >= self.limit:
+            largest = max([held for name, held in self._admitted.items() if name], key=len, default=own)
+            if len(largest) <= len(own) + 1:
+                self._stats.dropped["limit"] += 1
+                return False
+            self.drop(next(iter(largest)), "limit")
+        self._vacate(client)
+        self._anonymous.pop(client, None)
+        own[client], client.account = None, account
+        client.budget.charge_to(account)
+        return True
+
+    def remove(self, client: Client) -> None:
+        del self.by_id[client.id]
+        self._anonymous.pop(client, None)
+        self._stats.connections -= 1
+        self._vacate(client)
+
+    def drop(self, client: Client, reason: str) -> None:
+        self._stats.dropped[reason] += 1
+        client.abort()
+
+    def may_upload(self, client: Client, wants_to: bool) -> bool:
+        """Whether to read more of a large command. With scarce memory, an account sends one at a time."""
+        queue = self._uploads.setdefault(client.account, {})
+        if wants_to:
+            queue[client] = None
+            return not self.budget.is_scarce or next(iter(queue)) is client
+        if client in queue:
+            del queue[client]
+            if queue:
+                self.budget.soon(next(iter(queue)).regulate)
+        return False
+
+    def enforce_budget(self) -> None:
+        """Drops the client that holds the most memory, if the budget is overdrawn."""
+        if self.budget.is_overdrawn_by(0) and self.by_id:
+            largest = max(self.by_id.values(), key=_held)
+            if _held(largest) >= _MIN_EVICTED_BYTES:
+                self.drop(largest, "memory")
+
+    def tick(self) -> None:
+        """Drops the clients that lack valid credentials, or sit on scarce memory. Call it once a second."""
+        for client in list(self.by_id.values()):
+            client.age_seconds += 1
+            client.idle_seconds += 1
+            if client.account is None:
+                if client.age_seconds > self._anonymous.get(client, client.age_seconds):
+                    self.drop(client, "credentials")
+            elif client.is_revoked():
+                self.drop(client, "credentials")
+            elif client.is_busy or _held(client) < _MIN_EVICTED_BYTES:
+                client.stalled_seconds = 0
+            else:
+                client.stalled_seconds = min(client.stalled_seconds + 1, client.idle_seconds)
+                if client.stalled_seconds > PATIENCE_SECONDS and self.budget.is_scarce:
+                    self.drop(client, "memory")
+                else:
+                    client.regulate()
+
+    def _vacate(self, client: Client) -> None:
+        self.may_upload(client, False)
+        if client.account is not None:
+            del self._admitted[client.account][client]
+            client.account = None
+
+
+def _held(client: Client) -> int:
+    return client.budget.held

@@ -1,0 +1,359 @@
+"""One client of the Redis port: parses its commands, executes them in order, and applies backpressure.
+
+Consecutive commands on keys run together, as a `Window`. Any other command runs alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
+from types import CoroutineType
+from typing import Any, Final
+
+from cacheservice.certificates import names_in
+from cacheservice.frontends.resp.batches import FREE_BYTES, TURN_SECONDS, Batcher, Window
+from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
+from cacheservice.frontends.resp.errors import LOADING, NO_AUTH, error_reply, outcome_of
+from cacheservice.frontends.resp.output import Output
+from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
+from cacheservice.frontends.resp.requests import request_of
+from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
+from cacheservice.resp.table import COMMANDS
+from cacheservice.resp.transaction import build
+from cacheservice.rpc.server import ConnectionBudget
+from cacheservice.server.config import Settings
+from cacheservice.server.gateway import Caller, Deferred, Gateway, then
+from cacheservice.server.telemetry.redis_stats import RedisStats
+
+UNAUTHENTICATED_BYTES: Final = 16 * 1024
+"""Maximum size of a command before authentication."""
+
+_BEFORE_AUTH: Final = (b"auth", b"hello", b"quit", b"reset")
+_BEFORE_JOIN: Final = (*_BEFORE_AUTH, b"client", b"command", b"config", b"info", b"select")
+_HTTP: Final = (b"post", b"host:")
+"""A web page can make a browser send commands in the body of a request, which has one of these before it."""
+
+
+class Port:
+    """The state that all connections of a node share."""
+
+    def __init__(self, gateway: Gateway, settings: Settings, stats: RedisStats, clients: Clients) -> None:
+        self.gateway = gateway
+        self.settings = settings
+        self.stats = stats
+        self.clients = clients
+        self.batcher = Batcher(gateway, stats)
+        self.max_value_bytes = int(settings.max_value_bytes)
+        self.started_at = monotonic()
+        self.tasks: set[asyncio.Task[Any]] = set()
+        """Tasks that are cancelled when the port closes."""
+
+    def spawn(self, coroutine: Any) -> asyncio.Task[Any]:
+        task = asyncio.create_task(coroutine)
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task
+
+
+class Connection(Client):
+    """A client's session. The listener passes on the events of its transport."""
+
+    def __init__(self, port: Port, transport: asyncio.Transport) -> None:
+        super().__init__(ConnectionBudget(port.clients.budget, is_bounded=True))
+        self.port = port
+        self.gateway = port.gateway
+        self.transport = transport
+        self.caller = Caller("", names_in(transport.get_extra_info("peercert")))
+        self.version = 2
+        self.database = 0
+        self.labels: dict[str, str] = {}
+        """The client's "name", "lib-name" and "lib-ver"."""
+        self.intercept: Handler | None = None
+        """Gets every command instead of `execute`, as within MULTI."""
+        self.on_close: list[Callable[[], None]] = []
+        """Functions to call once, at RESET or when the connection closes."""
+        self.is_closed = False
+        self._soon = asyncio.get_running_loop().call_soon
+        self._parser = Parser(UNAUTHENTICATED_BYTES)
+        self._output = Output(transport, self.budget)
+        self._next: list[bytes] | None = None
+        """A parsed command that has not begun."""
+        self._window: Window | None = None
+        self._window_done = self._on_window_done
+        self._replies: list[bytes] = []
+        self._pushes = bytearray()
+        """Pushes that wait for the replies of the commands in progress."""
+        self._push_bytes = 0
+        self._charged = 0
+        self._is_scheduled = False
+        self._is_reading = True
+        self._needs_input = True
+        self._has_input_ended = False
+
+    def log_in(self, authorization: str) -> bool:
+        """Identifies the client by "Bearer TOKEN", or by its certificate for "". Returns False if unknown.
+
+        Raises Error, and ends the connection, beyond max_connections.
+        """
+        names = self.caller.certificate_names
+        account = self.gateway.account_of(names, authorization)
+        if account is None:
+            return False
+        if not self.port.clients.admit(self, account):
+            self.quit()
+            raise Error("ERR max number of clients reached")
+        self.caller = self.gateway.authenticate(names, authorization, "redis")
+        self._parser.max_bytes = int(self.port.settings.max_message_bytes)
+        return True
+
+    def reset(self) -> None:
+        """Enters the state of a new connection. Raises the error of `log_in`."""
+        self._run_close_hooks()
+        self.version, self.database, self.intercept = 2, 0, None
+        self.labels.pop("name", None)
+        if not self.log_in(""):
+            self.caller = Caller("", self.caller.certificate_names)
+            self._parser.max_bytes = UNAUTHENTICATED_BYTES
+            self.port.clients.await_login(self)
+
+    def execute(self, args: list[bytes]) -> Any:
+        """Executes one command alone. Returns or raises as a `Handler` does."""
+        local = find_local(args)
+        if local is not None:
+            return local.run(self, args)
+        transaction = build([args], self.version, self.database)
+        return then(self.gateway.execute(self.caller, (transaction,), None), _only_reply)
+
+    def push(self, message: Reply) -> None:
+        """Sends a message after the replies of all commands that have begun. Drops a client that lags."""
+        if self.is_closed:
+            return
+        data = encode(message, self.version)
+        self._pushes.extend(data)
+        self._push_bytes += len(data)
+        self._schedule()
+        if self.budget.unsent + self._push_bytes > self.port.clients.budget.per_connection:
+            self.port.clients.drop(self, "memory")
+        else:
+            self.regulate()
+
+    def finish(self) -> None:
+        """Stops reading, and closes once the commands that have arrived are answered."""
+        self._has_input_ended = True
+        self._schedule()
+
+    def quit(self) -> None:
+        """Closes after the reply to the current command."""
+        self._parser, self._next = Parser(0), None
+        self.finish()
+
+    def abort(self) -> None:
+        self.transport.abort()
+        self.connection_lost()
+
+    def is_revoked(self) -> bool:
+        return (
+            self.gateway.account_of(self.caller.certificate_names, self.caller.authorization) != self.account
+        )
+
+    def connection_made(self) -> None:
+        self.port.clients.add(self)
+        try:
+            self.reset()
+        except Error as error:
+            self._reply(error)
+
+    def data_received(self, data: bytes) -> None:
+        if not self._has_input_ended:
+            self._parser.feed(data)
+            self._advance()
+
+    def pause_writing(self) -> None:
+        self._output.is_paused = True
+
+    def resume_writing(self) -> None:
+        self._output.is_paused = False
+        self.idle_seconds = 0
+        self._schedule()
+
+    def connection_lost(self) -> None:
+        if not self.is_closed:
+            self.is_closed = True
+            self.port.clients.remove(self)
+            self._output.discard()
+            self._pushes.clear()
+            self._push_bytes = 0
+            self.quit()
+            self.regulate()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._soon(self._on_turn)
+
+    def _on_turn(self) -> None:
+        self._is_scheduled = False
+        self._output.flush()
+        self._advance()
+
+    def _advance(self) -> None:
+        """Begins as many commands as may begin now, and sends the replies that are ready."""
+        until = 0.0
+        is_drained = False
+        while not (self.is_busy or self.is_closed):
+            if self._push_bytes and self._window is None:
+                self._replies.append(bytes(self._pushes))
+                self._pushes.clear()
+                self._push_bytes = 0
+            if self._output.is_paused and (self.account is None or not self.budget.has_room(0)):
+                break
+            window = self._window or self._fill_window()
+            if window is not None:
+                self._window, self.is_busy = window, True
+                self.port.batcher.submit(window)
+            elif self._next is None:
+                is_drained = True
+                break
+            elif self._is_scheduled or (until and monotonic() > until):
+                self._schedule()
+                break
+            else:
+                until = until or monotonic() + TURN_SECONDS
+                self._run_alone(self._next)
+        if self.is_closed:
+            self._clean_up()
+        elif self._replies:
+            self._send_replies()
+        self._needs_input = is_drained
+        self.regulate()
+        if is_drained and self._has_input_ended and not (self.budget.unsent or self.transport.is_closing()):
+            self.transport.close()
+
+    def _send_replies(self) -> None:
+        data = self._replies[0] if len(self._replies) == 1 else b"".join(self._replies)
+        self._replies = []
+        if self.is_busy:  # The next replies may be ready in this turn, and can share the system call.
+            self._output.queue(data)
+            self._schedule()
+        else:
+            self._output.send(data)
+
+    def _fill_window(self) -> Window | None:
+        """Takes the next commands that can run together. Leaves the one after them in `_next`."""
+        window: Window | None = None
+        while True:
+            args = self._next = self._next or self._parse(window is None)
+            if (
+                args is None
+                or self.intercept is not None
+                or self.account is None
+                or not self.gateway.is_open()
+            ):
+                return window
+            name = args[0].lower()
+            if name in LOCAL_NAMES:
+                return window
+            try:
+                request = request_of(name, args, self.version, self.database, self.port.max_value_bytes)
+            except Exception:
+                return window  # `execute` deals with it.
+            window = window or Window(self.caller, self.version, self.budget, self._window_done)
+            if not window.add(request, self._parser.command_bytes):
+                return window
+            self._begun(name)
+
+    def _parse(self, may_reply: bool) -> list[bytes] | None:
+        try:
+            return self._parser.next_command()
+        except ProtocolError as error:
+            if may_reply:  # Otherwise the parser raises it again after the earlier commands.
+                self.port.stats.dropped["protocol"] += 1
+                self._reply(Error(f"ERR Protocol error: {error}"))
+                self.quit()
+            return None
+
+    def _begun(self, name: bytes) -> None:
+        self._next, self.idle_seconds = None, 0
+        self.port.stats.count_command(name)
+
+    def _on_window_done(self) -> None:
+        window = self._window
+        assert window is not None
+        self._replies.extend(window.take_replies())
+        self._window, self.is_busy = window if window.requests else None, False
+        self._advance()
+
+    def _run_alone(self, args: list[bytes]) -> None:
+        name = args[0].lower()
+        self._begun(name if name in LOCAL_NAMES or name in COMMANDS else b"unknown")
+        if name in _HTTP:
+            self.port.clients.drop(self, "protocol")
+            return
+        try:
+            if self.account is None and name not in _BEFORE_AUTH:
+                raise Error(NO_AUTH)
+            if not self.gateway.is_open() and name not in _BEFORE_JOIN:
+                raise Error(LOADING)
+            reply = self.execute(args) if self.intercept is None else self.intercept(self, args)
+        except Exception as error:
+            reply = error_reply(error)
+        self._reply(reply)
+
+    def _reply(self, reply: object) -> None:
+        if isinstance(reply, CoroutineType):
+            reply = Deferred(self.port.spawn(reply))
+        if isinstance(reply, Deferred):
+            self.is_busy = True
+            reply.future.add_done_callback(partial(self._on_command_done, reply))
+        else:
+            self._replies.append(encode(reply, self.version))
+
+    def _on_command_done(self, reply: Deferred[object], _: object) -> None:
+        self.is_busy = False
+        self._reply(outcome_of(reply))
+        self._advance()
+
+    def regulate(self) -> None:
+        """Charges the budget for input and pushes, and pauses or resumes reading."""
+        unparsed = self._parser.held_bytes()
+        held = unparsed + self._push_bytes + (0 if self._window is None else self._window.request_bytes)
+        if self._next is not None or (self.is_busy and self._window is None):
+            held += self._parser.command_bytes
+        if held <= FREE_BYTES and not (self._charged or self.budget.held):
+            return
+        if held > self._charged:
+            self.budget.hold(held - self._charged)
+        else:
+            self.budget.free(self._charged - held)
+        self._charged = held
+        if self.is_closed:
+            return
+        clients, is_large = self.port.clients, unparsed > LARGE_BYTES
+        should_read = clients.may_upload(self, is_large and self._needs_input) or not is_large
+        if should_read != self._is_reading and not self._has_input_ended:
+            self._is_reading = should_read
+            if should_read:
+                self.transport.resume_reading()
+            else:
+                self.transport.pause_reading()
+        clients.enforce_budget()
+
+    def _clean_up(self) -> None:
+        """Releases the state of a closed connection, once no command can add to it."""
+        self._replies = []
+        if not self.is_busy:
+            if self._window is not None:
+                self._window.release()
+                self._window = None
+            self._run_close_hooks()
+
+    def _run_close_hooks(self) -> None:
+        while self.on_close:
+            self.on_close.pop()()
+
+
+def _only_reply(results: list[Any]) -> Reply:
+    result = results[0]
+    return error_reply(result) if isinstance(result, Exception) else Encoded(result.response[0])

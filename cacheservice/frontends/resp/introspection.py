@@ -1,0 +1,185 @@
+"""The commands with which clients and tools ask about the server."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+from itertools import chain
+
+from cacheservice.frontends.resp.connection import Connection
+from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, LOCAL_NAMES, command
+from cacheservice.frontends.resp.session import REDIS_VERSION
+from cacheservice.resp.database import DATABASES
+from cacheservice.resp.glob import Glob
+from cacheservice.resp.protocol import Error, Map, Reply, Set, Status, Verbatim
+from cacheservice.resp.table import COMMANDS, NONE, shown
+from cacheservice.server.process.memory import resident_bytes
+from cacheservice.server.telemetry.telemetry import VERSION
+
+MAX_NAMES = 256
+"""Maximum number of patterns of CONFIG GET, and of names of COMMAND INFO."""
+
+
+@command("time", 1)
+def time_(_connection: Connection, _: list[bytes]) -> Reply:
+    return [str(part) for part in divmod(time.time_ns() // 1_000, 1_000_000)]
+
+
+@command("role", 1)
+def role(_connection: Connection, _: list[bytes]) -> Reply:
+    return ["master", 0, []]
+
+
+@command(
+    "info", -1, "Has fewer fields, which describe this node. `db0` counts all its entries, replicas included."
+)
+def info(connection: Connection, args: list[bytes]) -> Reply:
+    wanted = {name.lower() for name in args[1:]}
+    wants_all = not wanted or wanted & {b"all", b"default", b"everything"}
+    return Verbatim(
+        "\r\n".join(
+            f"# {section}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
+            for section, fields in _sections(connection).items()
+            if wants_all or section.lower().encode() in wanted
+        )
+    )
+
+
+def _sections(connection: Connection) -> Mapping[str, Mapping[str, object]]:
+    port, cpu = connection.port, os.times()
+    usage = connection.gateway.usage(connection.caller)
+    uptime = int(time.monotonic() - port.started_at)
+    return {
+        "Server": {
+            "redis_version": REDIS_VERSION,
+            "cacheservice_version": VERSION,
+            "redis_mode": "standalone",
+            "arch_bits": 64,
+            "process_id": os.getpid(),
+            "tcp_port": connection.transport.get_extra_info("sockname")[1],
+            "uptime_in_seconds": uptime,
+            "uptime_in_days": uptime // 86_400,
+        },
+        "Clients": {
+            "connected_clients": port.stats.connections,
+            "maxclients": port.clients.limit,
+            "blocked_clients": 0,
+        },
+        "Memory": {
+            "used_memory": usage["bytes"],
+            "used_memory_human": f"{usage['bytes'] / 2**20:.2f}M",
+            "used_memory_rss": resident_bytes(),
+            "maxmemory": int(port.settings.max_memory),
+            "maxmemory_policy": _configuration(connection)["maxmemory-policy"],
+        },
+        "Persistence": {"loading": int(not connection.gateway.is_open())},
+        "Stats": {
+            "total_connections_received": port.stats.accepted,
+            "total_commands_processed": sum(port.stats.commands.values()),
+            "rejected_connections": port.stats.dropped["limit"],
+            "evicted_clients": port.stats.dropped["memory"],
+            "expired_keys": usage["expirations"],
+            "evicted_keys": usage["evictions"],
+            "keyspace_hits": usage["hits"],
+            "keyspace_misses": usage["misses"],
+        },
+        "Replication": {"role": "master", "connected_slaves": 0},
+        "CPU": {"used_cpu_sys": f"{cpu.system:.6f}", "used_cpu_user": f"{cpu.user:.6f}"},
+        "Cluster": {"cluster_enabled": 0},
+        "Keyspace": {"db0": f"keys={usage['entries']},expires=0,avg_ttl=0"} if usage["entries"] else {},
+    }
+
+
+def _configuration(connection: Connection) -> Mapping[str, object]:
+    settings = connection.port.settings
+    return {
+        "appendonly": "no",
+        "cluster-enabled": "no",
+        "databases": DATABASES,
+        "maxclients": connection.port.clients.limit,
+        "maxmemory": int(settings.max_memory),
+        "maxmemory-policy": "allkeys-lfu" if settings.policy == "lfu" else "allkeys-lru",
+        "notify-keyspace-events": "",
+        "proto-max-bulk-len": int(settings.max_value_bytes),
+        "save": "",
+        "timeout": 0,
+    }
+
+
+@command(
+    "config|get", -3, "Knows ten parameters. `save` and `appendonly` do not reflect snapshots or the journal."
+)
+def config_get(connection: Connection, args: list[bytes]) -> Reply:
+    patterns = [Glob(pattern) for pattern in _names(args)]
+    found = [
+        (name, str(value))
+        for name, value in _configuration(connection).items()
+        if any(pattern.matches(name.encode()) for pattern in patterns)
+    ]
+    return Map(list(chain.from_iterable(found)))
+
+
+def _names(args: list[bytes]) -> list[bytes]:
+    if len(args) - 2 > MAX_NAMES:
+        raise Error(f"ERR at most {MAX_NAMES} names are allowed")
+    return [name[:128].lower() for name in args[2:]]
+
+
+@command("slowlog|get", -2, "Always empty; the status page lists slow calls.")
+@command("latency|latest", 2, "Always empty.")
+@command("module|list", 2, "Always empty.")
+def empty_list(_connection: Connection, _: list[bytes]) -> Reply:
+    return []
+
+
+@command("slowlog|len", 2, "Always 0.")
+def slowlog_len(_connection: Connection, _: list[bytes]) -> Reply:
+    return 0
+
+
+@command("command|count", 2)
+def command_count(_connection: Connection, _: list[bytes]) -> Reply:
+    return len(_all_commands())
+
+
+@command("command|list", 2, "No filters.")
+def command_list(_connection: Connection, _: list[bytes]) -> Reply:
+    return _all_commands()
+
+
+@command("command", -1, "As `COMMAND INFO`. There is no `COMMAND DOCS`, so redis-cli uses its built-in help.")
+@command("command|info", -2, "Has the arity, the key positions, and three flags.")
+def command_info(_: Connection, args: list[bytes]) -> Reply:
+    if len(args) > 1 and args[1].lower() != b"info":
+        raise Error(f"ERR unknown subcommand '{shown(args[1])}'. Try COMMAND HELP.")
+    return [_describe(name) for name in _names(args) or _all_commands()]
+
+
+def _all_commands() -> list[bytes]:
+    return sorted(LOCAL_NAMES | COMMANDS.keys())
+
+
+def _describe(name: bytes) -> Reply:
+    flags, positions = [], [0, 0, 0]
+    if found := COMMANDS.get(name):
+        arity, keys = found.arity, found.reads if found.writes is NONE else found.writes
+        flags = ["readonly" if found.writes is NONE else "write"]
+        if not isinstance(keys, slice) or found.reads not in (NONE, keys):
+            flags.append("movablekeys")
+        elif keys is not NONE:
+            positions = [keys.start, (keys.stop or 0) - 1, keys.step or 1]
+    elif name in LOCAL_NAMES:
+        arity = LOCAL_COMMANDS[name].arity if name in LOCAL_COMMANDS else -2
+    else:
+        return None
+    return [
+        name,
+        arity,
+        Set([Status(flag) for flag in flags]),
+        *positions,
+        Set([]),
+        Set([]),
+        Set([]),
+        Set([]),
+    ]

@@ -1,0 +1,111 @@
+"""Accepts the connections of the Redis port, and stops them gracefully."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import cast
+
+from cacheservice.frontends.resp import introspection, session  # noqa: F401 (they register their commands)
+from cacheservice.frontends.resp.clients import Clients
+from cacheservice.frontends.resp.connection import Connection, Port
+from cacheservice.rpc.acceptor import Acceptor
+from cacheservice.rpc.server import MemoryBudget
+from cacheservice.server.config import Settings
+from cacheservice.server.gateway import Gateway
+from cacheservice.server.telemetry.redis_stats import RedisStats
+
+KEEPALIVE_SECONDS = 300
+"""Idle time after which TCP probes a client, as in Redis."""
+
+
+class RedisListener(Acceptor):
+    """The Redis port of a node. Call `bind`, then `serve`, and finally `stop`."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        tls: Callable[[], ssl.SSLContext] | None,
+        budget: MemoryBudget,
+        stats: RedisStats,
+    ) -> None:
+        super().__init__(tls)
+        self._settings = settings
+        self._stats = stats
+        self.clients = Clients(settings.connection_limit, budget, stats)
+        self._open: dict[Connection, asyncio.Future[None]] = {}
+
+    def serve(self, gateway: Gateway) -> None:
+        self.port = Port(gateway, self._settings, self._stats, self.clients)
+        if self._listening:
+            self.port.spawn(self._tick())
+            self.start()
+
+    async def stop(self, grace: float) -> None:
+        """Answers the commands that have arrived, for up to `grace` seconds, and closes all connections."""
+        self.unbind()
+        await asyncio.sleep(0)  # A handshake that is cancelled before its start would not close its socket.
+        await _cancel(list(self._handshakes))
+        for connection in self._open:
+            connection.finish()
+        if closed := list(self._open.values()):
+            await asyncio.wait(closed, timeout=grace)
+            for connection in list(self._open):
+                connection.abort()
+            await asyncio.wait(closed)
+        await _cancel(list(self.port.tasks))
+
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(1)
+            self.clients.tick()
+
+    def _protocol(self) -> asyncio.Protocol:
+        return _Protocol(self.port, self._open)
+
+    def _max_handshakes(self) -> float:
+        return self.clients.room()
+
+
+async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+class _Protocol(asyncio.Protocol):
+    """Passes a transport's events to a Connection, which is compiled and cannot inherit from Protocol."""
+
+    def __init__(self, port: Port, open_connections: dict[Connection, asyncio.Future[None]]) -> None:
+        self._port = port
+        self._open = open_connections
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        with suppress(OSError, AttributeError):  # The client may be gone, and macOS has no TCP_KEEPIDLE.
+            tcp = transport.get_extra_info("socket")
+            tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+        self._connection = Connection(self._port, cast("asyncio.Transport", transport))
+        self._open[self._connection] = asyncio.get_running_loop().create_future()
+        self._connection.connection_made()
+
+    def data_received(self, data: bytes) -> None:
+        self._connection.data_received(data)
+
+    def eof_received(self) -> bool:
+        self._connection.finish()
+        return self._connection.transport.can_write_eof()  # TLS has no half-closed connections.
+
+    def pause_writing(self) -> None:
+        self._connection.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._connection.resume_writing()
+
+    def connection_lost(self, _: Exception | None) -> None:
+        if hasattr(self, "_connection"):  # uvloop skips connection_made after a cancelled handshake.
+            self._connection.connection_lost()
+            self._open.pop(self._connection).set_result(None)

@@ -1,0 +1,73 @@
+"""Turns a command on keys into a request for the gateway: plain reads, plain writes, or a transaction."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.limits import MAX_BATCH, MAX_TTL_SECONDS
+from cacheservice.resp.database import key_of
+from cacheservice.resp.transaction import build
+from cacheservice.server.gateway import Row, Transaction
+
+GET: Final = 0
+SET: Final = 1
+READ: Final = 2
+WRITE: Final = 3
+"""The kinds of requests. GET and SET travel as columns; READ and WRITE are transactions."""
+
+_MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
+_UNIT_MS: Final = {b"ex": 1_000, b"px": 1}
+_NO_ROWS: Final[list[Row]] = []
+
+
+class Request:
+    """One command on its way to its keys' primary."""
+
+    def __init__(self, kind: int, keys: list[str]) -> None:
+        self.kind = kind
+        self.keys = keys
+        self.is_array = False
+        """Whether a GET replies as MGET does."""
+        self.rows = _NO_ROWS
+        self.transaction: Transaction | None = None
+        self.reply: bytes | None = None
+
+
+def request_of(name: bytes, args: list[bytes], version: int, database: int, max_value_bytes: int) -> Request:
+    """Returns the request for a command with the lower-case `name`. Raises the errors of `build`."""
+    count = len(args)
+    if name == b"get" and count == 2:
+        return Request(GET, [key_of(database, args[1])])
+    if name == b"mget" and 1 < count <= MAX_BATCH + 1:
+        request = Request(GET, [key_of(database, key) for key in args[1:]])
+        request.is_array = True
+        return request
+    rows = _plain_writes(name, args, database)
+    if rows and all(row[2] >= 0 and len(row[1]) <= max_value_bytes for row in rows):
+        request = Request(SET, [row[0] for row in rows])
+        request.rows = rows
+        return request
+    transaction = build([args], version, database)
+    request = Request(WRITE if transaction.writes else READ, transaction.keys)
+    request.transaction = transaction
+    return request
+
+
+def _plain_writes(name: bytes, args: list[bytes], database: int) -> list[Row]:
+    """Returns the rows of an unconditional write, with a negative time to live if its options are unusual."""
+    count = len(args)
+    if name == b"set" and (count == 3 or count == 5):
+        ttl_ms = 0 if count == 3 else _ttl_ms(args[4], _UNIT_MS.get(args[3].lower(), 0))
+        return [(key_of(database, args[1]), args[2], ttl_ms, 0)]
+    if count == 4 and name in (b"setex", b"psetex"):
+        return [(key_of(database, args[1]), args[3], _ttl_ms(args[2], 1_000 if name == b"setex" else 1), 0)]
+    # Rows fail one by one, but keys with a hash tag are written all or none.
+    if name == b"mset" and count % 2 and 1 < count <= 2 * MAX_BATCH + 1 and b"{" not in b"".join(args[1::2]):
+        return [(key_of(database, args[at]), args[at + 1], 0, 0) for at in range(1, count, 2)]
+    return _NO_ROWS
+
+
+def _ttl_ms(number: bytes, unit_ms: int) -> int:
+    is_plain = len(number) < 16 and number.isdigit() and number[0] != ord("0")
+    ttl_ms = int(number) * unit_ms if is_plain else 0
+    return ttl_ms if 0 < ttl_ms <= _MAX_TTL_MS else -1

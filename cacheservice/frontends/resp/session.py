@@ -1,0 +1,167 @@
+"""The commands that set up and describe a connection."""
+
+from __future__ import annotations
+
+import re
+
+from cacheservice.address import join_address
+from cacheservice.errors import Unauthenticated
+from cacheservice.frontends.resp.connection import Connection
+from cacheservice.frontends.resp.registry import command
+from cacheservice.resp.database import DATABASES
+from cacheservice.resp.protocol import OK, Error, Map, Reply, Status, Verbatim
+from cacheservice.resp.table import SYNTAX, integer, shown, wrong_arity
+
+REDIS_VERSION = "7.4.0"
+"""The version by which clients choose their commands: the first with expiring hash fields."""
+MAX_LABEL_BYTES = 256
+
+_PONG = Status("PONG")
+
+
+@command("ping", -1)
+def ping(_: Connection, args: list[bytes]) -> Reply:
+    if len(args) > 2:
+        raise wrong_arity("ping")
+    return args[1] if len(args) == 2 else _PONG
+
+
+@command("echo", 2)
+def echo(_: Connection, args: list[bytes]) -> Reply:
+    return args[1]
+
+
+@command("quit", -1)
+def quit_(connection: Connection, _: list[bytes]) -> Reply:
+    connection.quit()
+    return OK
+
+
+@command("reset", 1)
+def reset(connection: Connection, _: list[bytes]) -> Reply:
+    connection.reset()
+    return Status("RESET")
+
+
+@command("select", 2, "A database other than 0 is a prefix of keys.")
+def select(connection: Connection, args: list[bytes]) -> Reply:
+    number = integer(args[1])
+    if not 0 <= number < DATABASES:
+        raise Error("ERR DB index is out of range")
+    connection.database = number
+    return OK
+
+
+@command(
+    "auth",
+    -2,
+    "The password is a token of the access file, and the user name is ignored. "
+    "Without an access file, any password is accepted.",
+)
+def auth(connection: Connection, args: list[bytes]) -> Reply:
+    if len(args) > 3:
+        raise Error(SYNTAX)
+    _log_in(connection, args[-1])
+    return OK
+
+
+def _log_in(connection: Connection, token: bytes) -> None:
+    authorization = "Bearer " + token.decode("latin-1")
+    try:
+        connection.gateway.authenticate(connection.caller.certificate_names, authorization, "")
+    except Unauthenticated:
+        raise Error("WRONGPASS invalid username-password pair or user is disabled.") from None
+    connection.log_in(authorization)
+
+
+@command("hello", -1, f"Reports Redis {REDIS_VERSION}.")
+def hello(connection: Connection, args: list[bytes]) -> Reply:
+    not_a_number = "ERR Protocol version is not an integer or out of range"
+    version = integer(args[1], not_a_number) if len(args) > 1 else connection.version
+    if version not in (2, 3):
+        raise Error("NOPROTO unsupported protocol version")
+    token, labels, at = None, {}, 2
+    while at < len(args):
+        if args[at].lower() == b"auth" and at + 2 < len(args):
+            token, at = args[at + 2], at + 3
+        elif args[at].lower() == b"setname" and at + 1 < len(args):
+            labels["name"], at = _label("Client names", args[at + 1]), at + 2
+        else:
+            raise Error(f"ERR Syntax error in HELLO option '{shown(args[at])}'")
+    if token is not None:
+        _log_in(connection, token)
+    if connection.account is None:
+        raise Error("NOAUTH HELLO must be called with the client already authenticated, or with AUTH")
+    connection.labels.update(labels)
+    connection.version = version
+    server = ["server", "redis", "version", REDIS_VERSION, "proto", version, "id", connection.id]
+    return Map([*server, "mode", "standalone", "role", "master", "modules", []])
+
+
+def _label(field: str, value: bytes) -> str:
+    if len(value) > MAX_LABEL_BYTES:
+        raise Error(f"ERR {field} must be at most {MAX_LABEL_BYTES} bytes")
+    if not re.fullmatch(rb"[!-~]*", value):
+        raise Error(f"ERR {field} cannot contain spaces, newlines or special characters.")
+    return value.decode()
+
+
+@command("client|id", 2)
+def client_id(connection: Connection, _: list[bytes]) -> Reply:
+    return connection.id
+
+
+@command("client|getname", 2)
+def client_getname(connection: Connection, _: list[bytes]) -> Reply:
+    return connection.labels.get("name") or None
+
+
+@command("client|setname", 3, f"At most {MAX_LABEL_BYTES} bytes.")
+def client_setname(connection: Connection, args: list[bytes]) -> Reply:
+    connection.labels["name"] = _label("Client names", args[2])
+    return OK
+
+
+@command("client|setinfo", 4, f"At most {MAX_LABEL_BYTES} bytes.")
+def client_setinfo(connection: Connection, args: list[bytes]) -> Reply:
+    field = shown(args[2])
+    if field.lower() not in ("lib-name", "lib-ver"):
+        raise Error(f"ERR Unrecognized option '{field}'")
+    connection.labels[field.lower()] = _label(field, args[3])
+    return OK
+
+
+@command("client|info", 2, "Has fewer fields.")
+def client_info(connection: Connection, _: list[bytes]) -> Reply:
+    return Verbatim(_describe(connection))
+
+
+@command("client|list", 2, "Lists the clients of this node, and to an application only its own. No filters.")
+def client_list(connection: Connection, _: list[bytes]) -> Reply:
+    clients = [each for each in connection.port.clients.by_id.values() if isinstance(each, Connection)]
+    return Verbatim("".join(_describe(each) for each in clients if connection.account in ("", each.account)))
+
+
+def _describe(connection: Connection) -> str:
+    peer = connection.transport.get_extra_info("peername")
+    fields = {
+        "id": connection.id,
+        "addr": join_address(*peer[:2]) if peer else "",
+        "name": "",
+        "age": connection.age_seconds,
+        "idle": connection.idle_seconds,
+        "db": connection.database,
+        "omem": connection.budget.unsent,
+        "tot-mem": connection.budget.held,
+        "user": connection.caller.name,
+        "resp": connection.version,
+        "lib-name": "",
+        "lib-ver": "",
+    }
+    return " ".join(f"{name}={value}" for name, value in (fields | connection.labels).items()) + "\n"
+
+
+@command("readonly", 1, "Has no effect.")
+@command("readwrite", 1, "Has no effect.")
+def read_mode(_connection: Connection, _: list[bytes]) -> Reply:
+    return OK

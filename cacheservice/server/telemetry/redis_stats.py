@@ -1,0 +1,56 @@
+"""The counters of the Redis port, for metrics and for INFO."""
+
+from __future__ import annotations
+
+from cacheservice.latency import CallWaits
+from cacheservice.rpc.server import LATE_SECONDS
+from cacheservice.server.telemetry.series import DurationHistograms, Series, by
+from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls
+from cacheservice.server.telemetry.timing import BOUNDARIES
+
+
+class RedisStats:
+    def __init__(self, slow_calls: SlowCalls) -> None:
+        self.connections = 0
+        self.accepted = 0
+        self.dropped = {"credentials": 0, "limit": 0, "memory": 0, "protocol": 0}
+        """Number of connections that the node has closed, by reason."""
+        self.commands: dict[bytes, int] = {b"unknown": 0}
+        self._slow_calls = slow_calls
+        self._durations = DurationHistograms(BOUNDARIES)
+        self._add_duration = self._durations.of().add
+
+    def count_command(self, name: bytes) -> None:
+        """Counts a command. The name must be from a fixed set."""
+        self.commands[name] = self.commands.get(name, 0) + 1
+
+    def record_batch(self, method: str, key: str, caller: str, waits: CallWaits, seconds: float) -> None:
+        self._add_duration(seconds)
+        if seconds >= LATE_SECONDS:
+            self._slow_calls.add(_as_is, (method, key, caller), waits, 0.0, seconds)
+
+    def collect(self, series: Series) -> None:
+        series.gauge(
+            "cacheservice.redis.connections", "{connection}", "Clients of the Redis port.", self.connections
+        )
+        series.counter(
+            "cacheservice.redis.dropped",
+            "{connection}",
+            "Clients of the Redis port that the node disconnected.",
+            by("cacheservice.reason", self.dropped),
+        )
+        series.counter(
+            "cacheservice.redis.commands",
+            "{command}",
+            "Commands received on the Redis port.",
+            by("cacheservice.operation", {name.decode(): count for name, count in self.commands.items()}),
+        )
+        series.histogram(
+            "cacheservice.redis.batch.duration",
+            "Duration of the batches in which Redis commands on keys are executed.",
+            self._durations,
+        )
+
+
+def _as_is(description: CallDescription) -> CallDescription:
+    return description
