@@ -1,0 +1,1 @@
+"""Test vectors and scenarios that every client passes; see README.md."""

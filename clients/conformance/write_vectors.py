@@ -1,0 +1,112 @@
+"""Generates the files in vectors/ from the Python client."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from google.protobuf.json_format import MessageToDict
+
+from cacheservice import JsonCodec
+from cacheservice.client.cluster.placement import ring_of
+from cacheservice.client.values.values import COMPRESSED, UNCHANGED, compress
+from cacheservice.ring import position_of
+from cacheservice.v1 import cluster_pb2 as pb
+
+FOLDER = Path(__file__).with_name("vectors")
+COMPRESS_ABOVE = 64
+JSON_VALUES: list[Any] = [
+    *("", 'Zoë <世界> "🙂"\n\\\0', 0, -1.5, 2**53 - 1, True, False, [], {}),
+    {"name": "Ada", "roles": ["admin", 7], "team": {"lead": None}},
+]
+
+_HASH_TAGS = ["a", "{a}", "x{a}y{b}", "{}a", "{}{a}", "{a", "}a{", "}{a}", "{{a}}", "é世🙂", "é{世}🙂"]
+_LENGTHS = [3, 4, 8, 9, 16, 17, 32, 33, 64, 65, 96, 97, 128, 129, 240, 241, 1_024]
+"""The key lengths at which XXH3 changes its method."""
+
+
+def ring_vectors() -> dict[str, list[Any]]:
+    keys = _HASH_TAGS + [("0123456789abcdefg" * 61)[:length] for length in _LENGTHS]
+    return {
+        "positions": [{"key": key, "position": str(position_of(key))} for key in keys],
+        "rings": [
+            _ring("one node", {}),
+            _ring("three nodes", {}, {}, {}),
+            _ring("one token each", *[{"virtual_nodes": 1}] * 3),
+            _ring("weights", {"weight": 3}, {"virtual_nodes": 16}, {}),
+            _ring("zones", *({"zone": zone} for zone in "aaabb"), copies=3),
+            _ring("failure domains", *({"host": host} for host in "aabb"), copies=3),
+            _ring(
+                "states",
+                {"state": "MEMBER_STATE_SUSPECT"},
+                {"state": "MEMBER_STATE_WARMING", "phase": "MEMBER_PHASE_WARMING"},
+                {"state": "MEMBER_STATE_JOINING", "phase": "MEMBER_PHASE_JOINING"},
+                {"state": "MEMBER_STATE_LEAVING", "phase": "MEMBER_PHASE_LEAVING"},
+                {"state": "MEMBER_STATE_SUSPECT", "phase": "MEMBER_PHASE_LEAVING"},
+                {"state": "MEMBER_STATE_DEAD"},
+                {"state": "MEMBER_STATE_LEFT"},
+                {},
+            ),
+        ],
+    }
+
+
+def _ring(name: str, *members: dict[str, Any], copies: int = 2) -> dict[str, Any]:
+    topology = pb.Topology(cluster_id="vectors", virtual_nodes=256, replication_factor=copies)
+    usual: dict[str, Any] = {"state": "MEMBER_STATE_ALIVE", "phase": "MEMBER_PHASE_SERVING", "weight": 1}
+    for number, fields in enumerate(members):
+        topology.members.add(node_id=f"n{number}", address=f"n{number}:7700", **(usual | fields))
+    ring = ring_of(topology)
+    topology.ring_epoch = ring.epoch
+    # The first three keys are exactly at a token, and so belong to the next one.
+    keys = ["n0#0", "n1#0", "n2#0", "cart:{user:1}", *(f"user:{number}" for number in range(20))]
+    owners = {key: ring.owners(key, copies) for key in keys}
+    return {"name": name, "topology": MessageToDict(topology), "owners": owners}
+
+
+def value_vectors() -> dict[str, list[Any]]:
+    exact = {
+        "empty": b"",
+        "at the threshold": b"a" * COMPRESS_ABOVE,
+        "incompressible": bytes(range(0, 256, 3)),
+        "part of a marker": COMPRESSED[:3],
+        "starts like a compressed value": COMPRESSED + b"a",
+        "starts like an escaped value": UNCHANGED + b"a",
+    }
+    # Written out, because builds of zlib compress differently.
+    compressed = COMPRESSED + bytes.fromhex("7801534aa403500200addb2629")
+    pairs = [(name, plain, compress(plain, COMPRESS_ABOVE)) for name, plain in exact.items()]
+    pairs.append(("compressed", b'"' + b"a" * 100 + b'"', compressed))
+    undecodable = {
+        "only the marker": COMPRESSED,
+        "truncated": compressed[:-1],
+        "wrong checksum": compressed[:-4] + bytes(4),
+        "trailing bytes": compressed + b"a",
+    }
+    return {
+        "compression": [
+            {"name": name, "plain": plain.hex(), "stored": stored.hex(), "exact": name in exact}
+            for name, plain, stored in pairs
+        ],
+        "undecodable": [{"name": name, "stored": stored.hex()} for name, stored in undecodable.items()],
+        "json": [{"value": value, "stored": JsonCodec().encode(value).hex()} for value in JSON_VALUES],
+    }
+
+
+def files() -> dict[Path, str]:
+    """Returns the text of each file, with one vector per line."""
+
+    def text(lists: dict[str, list[Any]]) -> str:
+        parts = (
+            f'  "{name}": [\n    ' + ",\n    ".join(map(json.dumps, vectors)) + "\n  ]"
+            for name, vectors in lists.items()
+        )
+        return "{\n" + ",\n".join(parts) + "\n}\n"
+
+    return {FOLDER / "ring.json": text(ring_vectors()), FOLDER / "values.json": text(value_vectors())}
+
+
+if __name__ == "__main__":
+    for path, content in files().items():
+        path.write_text(content)
