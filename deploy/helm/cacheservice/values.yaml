@@ -82,6 +82,11 @@ networkPolicy:
   #       ports: [{port: 4318, protocol: TCP}]
   extraEgress: []
 
+# Port 6379, which speaks the Redis protocol (docs/guides/redis-protocol.md), with the same TLS, access rules and
+# networkPolicy.clients as gRPC.
+redis:
+  enabled: false
+
 # Port 7710, with /metrics for Prometheus and a page about the cluster (docs/operations/monitoring.md). It has no TLS and asks for no
 # password. It shows the names of namespaces and callers, and keys only with settings.http_keys=shown.
 metrics:

@@ -19,6 +19,7 @@ CHOSEN_BY_CHART = frozenset(
             "seeds",
             "health_listen",
             "http_listen",
+            "redis_listen",
             "failure_domain",
             "zone",
             "ordinal",

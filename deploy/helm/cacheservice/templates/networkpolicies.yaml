@@ -48,6 +48,9 @@ spec:
         {{- toYaml . | nindent 8 }}
       ports:
         - {port: 7700, protocol: TCP}
+        {{- if ($.Values.redis).enabled }}
+        - {port: 6379, protocol: TCP}
+        {{- end }}
     {{- else }} []
     {{- end }}
 {{- if .Values.tests.enabled }}

@@ -53,3 +53,8 @@ spec:
       {{- with .Values.service.nodePort }}
       nodePort: {{ . }}
       {{- end }}
+    {{- if ($.Values.redis).enabled }}
+    - name: redis
+      port: 6379
+      targetPort: redis
+    {{- end }}

@@ -121,6 +121,10 @@ spec:
             - name: CACHESERVICE_HTTP_LISTEN
               value: "[::]:7710"
             {{- end }}
+            {{- if ($.Values.redis).enabled }}
+            - name: CACHESERVICE_REDIS_LISTEN
+              value: "[::]:6379"
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -139,6 +143,10 @@ spec:
             {{- if .Values.metrics.enabled }}
             - name: http
               containerPort: 7710
+            {{- end }}
+            {{- if ($.Values.redis).enabled }}
+            - name: redis
+              containerPort: 6379
             {{- end }}
           {{- range $field, $service := dict "startupProbe" "liveness" "livenessProbe" "liveness" "readinessProbe" "readiness" }}
           {{- $probe := index $.Values $field }}

@@ -1,0 +1,25 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: cacheservice
+spec:
+  template:
+    spec:
+      containers:
+        - name: cacheservice
+          env:
+            - name: CACHESERVICE_REDIS_LISTEN
+              value: "[::]:6379"
+          ports:
+            - name: redis
+              containerPort: 6379
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: cacheservice
+spec:
+  ports:
+    - name: redis
+      port: 6379
+      targetPort: redis

@@ -1,0 +1,22 @@
+"""One value of the chart, or one component, opens the Redis port to the clients of the gRPC port."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+from tests.e2e.deploy.rendering import K8S, Tool, charted, kustomized, of_kind, rules, settings, the_pod
+
+
+def test_the_port_is_closed_unless_it_is_asked_for(tool: Tool, tmp_path: Path) -> None:
+    assert "6379" not in json.dumps(of_kind(charted(tool), "Service"))
+    assert settings(charted(tool)).redis_listen is None
+    k8s = os.path.relpath(K8S, tmp_path)
+    overlay = {"resources": [f"{k8s}/overlays/production"], "components": [f"{k8s}/components/redis"]}
+    (tmp_path / "kustomization.yaml").write_text(json.dumps(overlay))
+    for made in (charted(tool, "--set", "redis.enabled=true"), kustomized(tool, tmp_path)):
+        assert settings(made).redis_listen == "[::]:6379"
+        assert {"name": "redis", "containerPort": 6379} in the_pod(made)[1]["ports"]
+        for holders in (rules(made, "ingress"), [each["spec"] for each in of_kind(made, "Service")]):
+            assert [{port["port"] for port in each["ports"]} for each in holders].count({6379, 7700}) == 1
