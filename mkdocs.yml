@@ -62,6 +62,7 @@ nav:
           - Typed values: guides/typed-values.md
           - guides/testing.md
           - Command line: guides/command-line.md
+          - guides/redis-protocol.md
           - guides/redis.md
       - Frameworks:
           - guides/django.md

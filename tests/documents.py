@@ -31,7 +31,7 @@ from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e.processes import PATIENT_VARIABLES
 
 ROOT = Path(__file__).resolve().parents[1]
-PORTS = 20
+PORTS = 30
 """Number of ports from 7700 on that are replaced by free ones when samples run."""
 
 _BLOCK = re.compile(
@@ -225,7 +225,7 @@ class Reader:
     def _here(self, code: str) -> str:
         """Replaces the sample's addresses, versions and process ids with those of this run."""
         code = re.sub(r"\b10\.0\.0\.(\d+)\b", r"127.0.0.\1", code)
-        code = re.sub(r"\b77([01]\d)\b", lambda port: str(self._first_port + int(port[1])), code)
+        code = re.sub(r"\b77([012]\d)\b", lambda port: str(self._first_port + int(port[1])), code)
         return re.sub(r"\b\d{5,}\b", lambda number: self._numbers.get(number[0], number[0]), code)
 
     def _compare(self, what: str, expected: str, printed: str) -> None:

@@ -40,13 +40,14 @@ container image is about 1.5 times as fast for single keys, and 3 to 4 times for
 
 
 class ChildNode:
-    """A node in a child process, and its log file."""
+    """A node in a child process, and its log file. Its gRPC, HTTP and Redis ports are `offset` apart."""
 
-    def __init__(self, cluster_id: str, node_id: str, port: int, http_port: int, log: Path) -> None:
+    def __init__(self, cluster_id: str, node_id: str, port: int, offset: int, log: Path) -> None:
         self.cluster_id = cluster_id
         self.node_id = node_id
         self.address = f"{HOST}:{port}"
-        self.http_address = f"{HOST}:{http_port}"
+        self.http_address = f"{HOST}:{port + offset}"
+        self.redis_port = port + 2 * offset
         self.log = log
         self.process: asyncio.subprocess.Process | None = None
 
@@ -83,7 +84,8 @@ def cluster(
             min=1,
             max=65_000,
             help="Port of the first node; the others use the next ones. "
-            f"Their status pages begin {_HTTP_PORT_OFFSET} ports higher, or after the last node.",
+            f"Their status pages begin {_HTTP_PORT_OFFSET} ports higher, or after the last node, "
+            "and their Redis ports as much higher again.",
         ),
     ] = 7700,
     max_memory: Annotated[
@@ -94,9 +96,9 @@ def cluster(
     with tempfile.TemporaryDirectory(prefix="cacheservice-") as folder:
         # A unique id keeps two clusters on one machine apart, whatever their ports.
         cluster_id = f"local-{Path(folder).name.rpartition('-')[2]}"
-        http_offset = max(_HTTP_PORT_OFFSET, nodes)
+        offset = max(_HTTP_PORT_OFFSET, nodes)
         children = [
-            ChildNode(cluster_id, f"n{number}", port, port + http_offset, Path(folder) / f"n{number}.log")
+            ChildNode(cluster_id, f"n{number}", port, offset, Path(folder) / f"n{number}.log")
             for number, port in enumerate(range(base_port, base_port + nodes), 1)
         ]
         if not asyncio.run(_run(children, max_memory)):
@@ -133,6 +135,7 @@ async def _spawn(node: ChildNode, seeds: str, max_memory: str, log: BinaryIO) ->
         *("--node-id", node.node_id, "--listen", node.address, "--seeds", seeds),
         *("--cluster-id", node.cluster_id, "--max-memory", max_memory),
         *("--http-listen", node.http_address, "--http-keys", "shown"),
+        *("--redis-listen", f"{HOST}:{node.redis_port}"),
         env={name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=log,
@@ -223,6 +226,7 @@ Status page: http://{first.http_address}
   Simulate a service with a slow database:  {command} demo{target}
   Write a value:                            {command} set user:1 Ada{target}
   Read it:                                  {command} get user:1{target}
+  Read it with a Redis client:              redis-cli -p {first.redis_port} get user:1
   List the gRPC services:                   grpcurl -plaintext {first.address} list
   Crash a node:                             kill -9 {nodes[-1].process_id}
 

@@ -362,6 +362,7 @@ class NodeServer:
                 self.health_port = bind(self._health_server.bind, settings.health_listen)
             if settings.redis_listen is not None:
                 self.redis_port = bind(self._redis.bind, settings.redis_listen)
+                _log.info("Redis protocol on port %d", self.redis_port)
             if settings.http_listen is not None:
                 self.http_port = bind(self._http_server.bind, settings.http_listen)
         except OSError:

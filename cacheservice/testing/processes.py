@@ -31,6 +31,7 @@ from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 DEADLINE_SECONDS = 90.0
 """Limit of every wait in this module. On a busy machine, a node can take half a minute to start."""
 _READY_LINE = re.compile(rb"ready node=\S+ address=(\S+) ")
+_REDIS_LINE = re.compile(rb"Redis protocol on port (\d+)")
 _PORTS = range(20_000, 32_000)
 """Ports for test nodes: below the ephemeral range, where an outgoing connection could take one first."""
 _PORT_BLOCK = 100
@@ -144,6 +145,14 @@ class NodeProcess:
         if not self._address:
             self.wait_ready()
         return self._address
+
+    @property
+    def redis_url(self) -> str:
+        """redis://HOST:PORT of the node, or rediss:// with TLS. Raises ValueError without `redis_listen`."""
+        host = self.address.rpartition(":")[0]
+        if line := _REDIS_LINE.search(self.log.read_bytes(), self._log_offset):
+            return f"{'rediss' if self._tls else 'redis'}://{host}:{int(line[1])}"
+        raise ValueError(f"{self.node_id} was started without redis_listen")
 
     @property
     def is_running(self) -> bool:
@@ -311,6 +320,11 @@ class ProcessCluster:
     def addresses(self) -> list[str]:
         """HOST:PORT of each running node."""
         return [node.address for node in self.running]
+
+    @property
+    def redis_urls(self) -> list[str]:
+        """The `redis_url` of each running node. Needs the setting `redis_listen="127.0.0.1:0"`."""
+        return [node.redis_url for node in self.running]
 
     def add(
         self,

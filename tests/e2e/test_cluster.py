@@ -450,7 +450,7 @@ def test_of_two_processes_of_one_name_the_first_stays(tmp_path: Path) -> None:
 
 
 def test_the_embedded_cluster(tmp_path: Path) -> None:
-    base = free_port(12)
+    base = free_port(22)
     command = [sys.executable, "-m", "cacheservice", "cluster", "--nodes", "2", "--base-port", str(base)]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     child = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)

@@ -39,7 +39,7 @@ from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire_format import parse_request
-from tests.fuzz import shortcuts
+from tests.fuzz import resp, shortcuts
 from tests.unit.rpc.both_ends import Heard, joining
 
 NOW = 1_700_000_000_000
@@ -285,4 +285,5 @@ TARGETS = {
     "headers": Target(shortcuts.read_headers, shortcuts.header_seeds),
     "refusals": Target(shortcuts.refuse_calls, shortcuts.refusal_seeds),
     "fields": Target(shortcuts.parse_fields, shortcuts.field_seeds),
+    "resp": Target(resp.parse_commands, resp.seeds),
 }

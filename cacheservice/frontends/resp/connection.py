@@ -207,7 +207,7 @@ class Connection(Client):
                 self._replies.append(bytes(self._pushes))
                 self._pushes.clear()
                 self._push_bytes = 0
-            if self._output.is_paused and (self.account is None or not self.budget.has_room(0)):
+            if self.budget.unsent and (self.account is None or not self.budget.has_room(0)):
                 break
             window = self._window or self._fill_window()
             if window is not None:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import pytest
+
 from cacheservice import Client
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
 
+@pytest.mark.slow
 async def test_pipelines_of_several_clients_agree_with_a_dict() -> None:
     async def check(cluster: RedisCluster, seed: int) -> None:
         random, values = Random(seed), dict[str, bytes]()

@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
+from redis.asyncio import Redis
 
 from cacheservice.client import Client
 from cacheservice.server.app import NodeServer
@@ -30,7 +31,7 @@ CACHE = "cacheservice.v1.CacheService"
 
 
 async def node(stack: AsyncExitStack, **settings: Any) -> NodeServer:
-    return await started(stack, http_listen="127.0.0.1:0", **settings)
+    return await started(stack, http_listen="127.0.0.1:0", redis_listen="127.0.0.1:0", **settings)
 
 
 async def used(stack: AsyncExitStack) -> list[NodeServer]:
@@ -38,6 +39,10 @@ async def used(stack: AsyncExitStack) -> list[NodeServer]:
     first = await node(stack, node_id="n1")
     second = await node(stack, node_id="n2", seeds=(address_of(first),))
     await settled(first, second)
+    async with Redis(
+        host="127.0.0.1", port=first.redis_port, socket_timeout=60, socket_connect_timeout=60
+    ) as redis:
+        await redis.type("other")
     async with Client(address_of(first), timeout=20, routing="proxy") as cache:
         await cache.set_many({f"user:{number}": b"v" for number in range(50)})
         assert len(await cache.get_many([f"user:{number}" for number in range(60)])) == 50

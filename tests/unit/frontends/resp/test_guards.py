@@ -1,0 +1,164 @@
+"""Credentials, limits, bad input, and stopping."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import ssl
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from cacheservice.frontends.resp.clients import PATIENCE_SECONDS, Clients
+from cacheservice.frontends.resp.listener import RedisListener
+from cacheservice.server.auth import access
+from tests.certificates import NAME, Authority, put, settings_of
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.waiting import until
+
+NODES = f'[nodes]\ncertificates = ["{NAME}"]\n'
+APPLICATIONS = "".join(
+    f'[applications.{name}]\ntokens = ["sha256:{hashlib.sha256(name.encode()).hexdigest()}"]\n'
+    f'read = ["{name}:"]\nwrite = ["{name}:"]\n'
+    for name in ("shop", "web")
+)
+NO_AUTH = "NOAUTH Authentication required."
+
+
+@pytest.fixture(autouse=True)
+def _manual_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RedisListener, "_tick", lambda _: asyncio.sleep(0))
+
+
+def clients_of(cluster: RedisCluster) -> Clients:
+    return cluster.servers["n1"]._redis.clients
+
+
+def lose_patience(cluster: RedisCluster) -> None:
+    for _ in range(PATIENCE_SECONDS + 1):
+        clients_of(cluster).tick()
+
+
+@pytest.fixture
+def tls() -> ssl.SSLContext:
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+
+@pytest.fixture
+async def guarded(
+    tmp_path: Path, tls: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[RedisCluster]:
+    monkeypatch.setattr(access, "RELOAD_SECONDS", 0.01)
+    files, rules = Authority().issue(tmp_path), tmp_path / "access.toml"
+    tls.load_verify_locations(files.ca)
+    rules.write_text(NODES + APPLICATIONS)
+    async with redis_cluster(
+        1, access_file=rules, tls_client_auth="optional", max_connections=2, **settings_of(files)
+    ) as cluster:
+        yield cluster
+
+
+async def test_a_token_gives_its_rights_until_reset(guarded: RedisCluster, tls: ssl.SSLContext) -> None:
+    redis = await guarded.connect(ssl=tls)
+    refusals = await redis.pipeline("GET shop:a", "INFO", "HELLO 3", "AUTH wrong", ["AUTH", ""])
+    assert [each.split()[0] for each in refusals] == ["NOAUTH"] * 3 + ["WRONGPASS"] * 2
+    hello, written = await redis.pipeline("HELLO 3 AUTH default shop", ["SET", "shop:a", bytes(20_000)])
+    assert (hello[b"proto"], written) == (3, b"OK")
+    refusals = await redis.pipeline("GET web:a", "SET web:a 1", "INCR web:a", "MGET shop:a web:a")
+    assert {each.split()[0] for each in refusals} == {"NOPERM"}
+    assert b"db0" not in await redis("INFO")
+    assert await redis.pipeline("RESET", "GET shop:a") == [b"RESET", NO_AUTH]
+    redis.writer.write(b"*1\r\n$20000\r\n")
+    assert await redis.until_closed() == ["ERR Protocol error: invalid bulk length"]
+
+
+async def test_only_clients_with_valid_credentials_stay(
+    guarded: RedisCluster, tls: ssl.SSLContext, tmp_path: Path
+) -> None:
+    anonymous, revoked = await guarded.connect(ssl=tls), await guarded.connect(ssl=tls)
+    tls.load_cert_chain(tmp_path / "tls.crt", tmp_path / "tls.key")
+    certified = await guarded.connect(ssl=tls)
+    assert (await anonymous("PING"), await revoked("AUTH web")) == (NO_AUTH, b"OK")
+    put(tmp_path / "access.toml", NODES.encode())
+    await until(lambda: "web" not in guarded.servers["n1"]._access.names)
+    assert await revoked("GET web:a") == NO_AUTH
+    lose_patience(guarded)
+    assert await anonymous.until_closed() == await revoked.until_closed() == []
+    assert await certified("GET a") is None
+
+
+async def test_applications_share_the_connections(guarded: RedisCluster, tls: ssl.SSLContext) -> None:
+    first, second, third, other = [await guarded.connect(ssl=tls) for _ in range(4)]
+    assert await first("AUTH shop") == await second("AUTH shop") == b"OK"
+    third.send("AUTH shop", "PING")
+    assert await third.until_closed() == ["ERR max number of clients reached"]
+    assert await other("AUTH web") == b"OK"
+    assert await first.until_closed() == []
+    assert (await other("CLIENT LIST")).count(b"\n") == 1
+
+
+async def test_a_client_beyond_the_limit_is_told_so() -> None:
+    async with redis_cluster(max_connections=1) as cluster:
+        assert await (await cluster.connect())("PING") == b"PONG"
+        assert await (await cluster.connect()).until_closed() == ["ERR max number of clients reached"]
+
+
+async def test_bad_input_ends_the_connection_after_earlier_replies(redis: RedisClient) -> None:
+    redis.writer.write(b"SET a 1\r\n*x\r\nGET a\r\n")
+    assert await redis.until_closed() == [b"OK", "ERR Protocol error: invalid multibulk length"]
+
+
+async def test_http_is_refused(cluster: RedisCluster) -> None:
+    for start in (b"POST / HTTP/1.1", b"PUT / HTTP/1.1\r\nHost: localhost"):
+        redis = await cluster.connect()
+        redis.writer.write(start + b"\r\n\r\nPING\r\n")
+        assert b"PONG" not in await redis.until_closed()
+
+
+async def test_a_node_that_has_not_joined_is_loading(cluster: RedisCluster, redis: RedisClient) -> None:
+    cluster.servers["n1"]._admission.is_open = False
+    assert (await redis("GET a")).startswith("LOADING")
+    assert b"loading:1" in await redis("INFO")
+
+
+@pytest.mark.parametrize("ending", ["reads", "stalls", "node stops"])
+async def test_a_slow_reader_holds_bounded_memory(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.server.app._FINISH_SECONDS", 60)
+    async with redis_cluster(max_buffer_memory="2MiB") as cluster:
+        budget, value = clients_of(cluster).budget, bytes(100_000)
+        slow, other = await cluster.connect(), await cluster.connect()
+        await other(["SET", "a", value])
+        slow.send(*["GET a"] * 200)
+        await until(lambda: budget.unsent > budget.per_connection)
+        assert await other("GET a") == value
+        assert budget.used <= budget.limit
+        if ending == "stalls":
+            while len(clients_of(cluster).by_id) == 2:
+                lose_patience(cluster)
+                await other("PING")
+        elif ending == "reads":
+            for _ in range(200):
+                assert await slow.receive() == value
+        else:
+            replies, _ = await asyncio.gather(slow.until_closed(), cluster.remove("n1"))
+            assert len(replies) == 200
+        await until(lambda: budget.used == 0)
+
+
+async def test_large_commands_take_turns_when_memory_is_scarce() -> None:
+    async with redis_cluster(max_buffer_memory="8MiB") as cluster:
+        writers = [await cluster.connect() for _ in range(6)]
+        assert (
+            await asyncio.gather(*(each(["SET", "a", bytes(2_000_000)]) for each in writers)) == [b"OK"] * 6
+        )
+        assert clients_of(cluster).budget.used == 0
+
+
+async def test_incomplete_commands_cannot_overdraw_the_budget() -> None:
+    async with redis_cluster(max_buffer_memory="1MiB") as cluster:
+        for _ in range(30):
+            (await cluster.connect()).writer.write(b"*1\r\n$60000\r\n" + bytes(50_000))
+        await until(lambda: cluster.servers["n1"]._telemetry.redis.dropped["memory"] == 10)
+        assert clients_of(cluster).budget.used <= 1 << 20
+        assert await (await cluster.connect())("PING") == b"PONG"

@@ -1,0 +1,45 @@
+"""The commands about the connection and the server."""
+
+from __future__ import annotations
+
+import pytest
+from redis.asyncio import Redis
+
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+async def test_redis_py_understands_the_replies(cluster: RedisCluster, protocol: int) -> None:
+    async with Redis.from_url(
+        cluster.redis_urls[0],
+        protocol=protocol,
+        db=1,
+        client_name="shop",
+        socket_timeout=60,
+        socket_connect_timeout=60,
+    ) as redis:
+        await redis.set("a", 1)
+        info = await redis.info()
+        assert (info["role"], info["loading"], info["db0"]["keys"]) == ("master", 0, 1)
+        assert await redis.info("cluster") == {"cluster_enabled": 0}
+        assert await redis.config_get("data*") == {"databases": "16"}
+        own = await redis.client_info()
+        assert (own["id"], own["name"], own["db"]) == (await redis.client_id(), "shop", 1)
+        mset = (await redis.command())["mset"]
+        assert (mset["first_key_pos"], mset["last_key_pos"], mset["step_count"]) == (1, -1, 2)
+
+
+async def test_state_changes_in_the_middle_of_a_pipeline(redis: RedisClient) -> None:
+    redis.send("SET a 0", "SELECT 1", "GET a", "HELLO 3", "GET a", "RESET", "GET a", "GET b", "QUIT")
+    replies = await redis.reader.read()
+    assert replies.startswith(b"+OK\r\n+OK\r\n$-1\r\n%7\r\n")
+    assert replies.endswith(b"_\r\n+RESET\r\n$1\r\n0\r\n$-1\r\n+OK\r\n")
+
+
+async def test_refusals_have_the_texts_that_clients_match(redis: RedisClient) -> None:
+    assert await redis.pipeline("HELLO 4", "CLIENT MAINT_NOTIFICATIONS ON", "CLIENT ID 1", "SELECT 16") == [
+        "NOPROTO unsupported protocol version",
+        "ERR unknown subcommand 'MAINT_NOTIFICATIONS'. Try CLIENT HELP.",
+        "ERR wrong number of arguments for 'client|id' command",
+        "ERR DB index is out of range",
+    ]

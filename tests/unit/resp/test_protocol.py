@@ -1,0 +1,62 @@
+from __future__ import annotations
+
+import pytest
+
+from cacheservice.resp import protocol
+from cacheservice.resp.protocol import Parser, encode, format_double
+from tests.fuzz.resp import parsed
+
+
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (b"*2\r\n$3\r\nGET\r\n$0\r\n\r\nPING\n", [[b"GET", b""], [b"PING"]]),
+        (b"*0\r\n*-1\r\n\r\n", []),
+        (b" a 'b \\'' \"\\x41\\n\" ''\r\n", [[b"a", b"b '", b"A\n", b""]]),
+        (b'a "b"c\r\n', ["unbalanced quotes in request"]),
+        (b"*11\r\n", ["invalid multibulk length"]),
+        (b"*1\r\n$513\r\n", ["invalid bulk length"]),
+        (b"*1\r\n$-1\r\n", ["invalid bulk length"]),
+        (b"*2\r\n$300\r\n" + b"a" * 300 + b"\r\n$300\r\n", ["invalid bulk length"]),
+        (b"*1\r\n:1\r\n", ["expected '$', got ':'"]),
+        (b"*1\r\n$1\r\nab\r\n", ["invalid CRLF in request"]),
+        (b"a" * 512, ["too big inline request"]),
+    ],
+    ids=lambda value: repr(value)[:24],
+)
+def test_requests(data: bytes, expected: list[object]) -> None:
+    for step in (1, 2, 7, len(data)):
+        assert parsed(data, step) == expected
+
+
+def test_input_may_arrive_before_earlier_commands_are_taken() -> None:
+    data = b"a\nb c\n*1\r\n$1\r\nd\r\ne\n"
+    for cut in range(2, len(data)):
+        parser = Parser(512)
+        parser.feed(data[:cut])
+        assert parser.next_command() == [b"a"]
+        parser.feed(data[cut:])
+        assert list(iter(parser.next_command, None)) == [[b"b", b"c"], [b"d"], [b"e"]]
+
+
+@pytest.mark.parametrize(
+    ("reply", "resp2", "resp3"),
+    [
+        ([None, protocol.NULL_ARRAY, True], "*3 $-1 *-1 :1 ", "*3 _ _ #t "),
+        (protocol.Map([b"a", 1]), "*2 $1 a :1 ", "%1 $1 a :1 "),
+        (protocol.Pairs([b"a", 1.5]), "*2 $1 a $3 1.5 ", "*1 *2 $1 a ,1.5 "),
+        (protocol.Push([protocol.Set([])]), "*1 *0 ", ">1 ~0 "),
+        (protocol.Verbatim("a"), "$1 a ", "=5 txt:a "),
+    ],
+)
+def test_replies(reply: object, resp2: str, resp3: str) -> None:
+    assert [encode(reply, version).decode().replace("\r\n", " ") for version in (2, 3)] == [resp2, resp3]
+
+
+def test_an_error_is_one_line() -> None:
+    assert encode(protocol.Error("ERR a\r\nb"), 2) == b"-ERR a  b\r\n"
+
+
+def test_doubles() -> None:
+    for text in (b"3", b"0.00001", b"1.234e-4", b"1e+20", b"-inf", b"3.141592653589793"):
+        assert format_double(float(text)) == text
