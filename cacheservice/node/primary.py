@@ -20,6 +20,7 @@ from cacheservice.errors import (
     Unavailable,
     format_key,
 )
+from cacheservice.limits import MAX_BATCH
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
@@ -106,6 +107,8 @@ class Primary:
                 continue
             try:
                 if isinstance(operation, Transaction):
+                    if changes and len(changes) + len(operation.keys) + len(operations) - position > MAX_BATCH:
+                        raise too_large()  # A replica accepts no more changes in one message.
                     left = room - used if position else self._shard.max_response_bytes
                     result, committed = self._transact(operation, refusal, left)
                     changes += committed

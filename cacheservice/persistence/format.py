@@ -11,6 +11,7 @@ from collections.abc import Collection, Generator, Iterable, Iterator
 from contextlib import closing, suppress
 from functools import cached_property
 from io import FileIO
+from itertools import islice
 from operator import attrgetter
 from pathlib import Path
 from struct import Struct
@@ -335,9 +336,11 @@ _RECORD_PREFIX: Final = Struct("<IBQ")
 """Prefix of a journal record: data size, kind, and XXH3 (64 bits) of the data, seeded with the kind."""
 _HEADER_KIND: Final = len(KINDS)
 """Record kind of the journal header."""
-_RECORD_KINDS: Final = (*KINDS, "header", REPLACED, "clock")
+_RECORD_KINDS: Final = (*KINDS, "header", REPLACED, "clock", "group")
 _CLOCK_KIND: Final = _RECORD_KINDS.index("clock")
 """Record kind of a reading of the writer's monotonic clock."""
+_GROUP_KIND: Final = _RECORD_KINDS.index("group")
+"""Record kind of a number of following records, which count only if none of them is torn."""
 _MAX_HEADER_BYTES: Final = 1_024
 """Upper bound on the size of a journal's version line and header record together."""
 _SEARCH_BYTES: Final = 1 << 20
@@ -387,13 +390,17 @@ class JournalWriter:
             raise
         self._empty_size = 0 if header.starts_over else self.size
 
-    def append(self, blocks: Iterable[SnapshotBlock], now_ms: int = 0) -> None:
-        """Appends the clock reading `now_ms` unless it is 0, then a record per block, and syncs the file."""
+    def append(self, blocks: Iterable[SnapshotBlock], now_ms: int = 0, *, is_atomic: bool = False) -> None:
+        """Appends the clock reading `now_ms` unless it is 0, then a record per block, and syncs the file.
+
+        With `is_atomic`, a reader finds all blocks or none after a crash.
+        """
         compress = self._compressor.compress
-        records = [_record(_CLOCK_KIND, compress(b"%d" % now_ms))] if now_ms else []
-        records += (
-            _record(_RECORD_KINDS.index(each.kind), compress(pack_rows(each.rows))) for each in blocks
-        )
+        records = [_record(_RECORD_KINDS.index(each.kind), compress(pack_rows(each.rows))) for each in blocks]
+        if is_atomic and len(records) > 1:
+            records.insert(0, _record(_GROUP_KIND, compress(b"%d" % len(records))))
+        if now_ms:
+            records.insert(0, _record(_CLOCK_KIND, compress(b"%d" % now_ms)))
         self._append(b"".join(records))
 
     def close(self) -> None:
@@ -515,8 +522,8 @@ class JournalReader:
 
     def _blocks(self) -> Iterator[SnapshotBlock]:
         decompressor = ZstdDecompressor()
-        for kind, data in self._records():
-            if kind not in (_HEADER_KIND, _CLOCK_KIND):
+        for kind, data in _whole_groups(self._records()):
+            if kind not in (_HEADER_KIND, _CLOCK_KIND, _GROUP_KIND):
                 yield SnapshotBlock(
                     _RECORD_KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data))
                 )
@@ -543,6 +550,15 @@ class JournalReader:
                 self.torn_bytes = 0
                 yield kind, data
         self.torn_bytes += max(0, remaining)
+
+
+def _whole_groups(records: Iterator[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
+    """Yields a journal's records, except for a group that is cut off by the end of the file."""
+    for kind, data in records:
+        size = int(ZstdDecompressor().decompress(data)) if kind == _GROUP_KIND else 0
+        group = list(islice(records, size))
+        if len(group) == size:
+            yield from ((kind, data), *group)
 
 
 def _read_record(file: BinaryIO, remaining: int) -> tuple[int, bytes, bool] | None:

@@ -190,7 +190,7 @@ class JournalFlusher:
 
         def append() -> None:
             self._folder.reserve_space(needed)
-            writer.append(blocks_of(records), now_ms)
+            writer.append(blocks_of(records), now_ms, is_atomic=records.is_atomic)
             if records.size and writer is not self._listed:
                 self._folder.add_to_manifest(writer.path)
                 self._listed = writer

@@ -45,6 +45,7 @@ def test_nodes_forward_operations_as_clients_send_them() -> None:
             for kind in (of_clients, of_nodes)
         ]
         fields[1].pop("error", None)
+        del fields[1]["transaction"]  # Only the Redis front end makes these.
         assert fields[0] == fields[1]
 
 

@@ -27,7 +27,7 @@ from tests.simulation.history import (
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.virtual_time import now, run
-from tests.simulation.workload import CACHED, Workload
+from tests.simulation.workload import CACHED, TransactionWorkload, Workload
 from tests.simulation.world import SimNode, World
 
 NODES = (3, 5, 3, 7, 4, 5, 3, 2)
@@ -62,7 +62,7 @@ class Story:
         for number in range(max(NODES[seed % len(NODES)], kind.min_nodes)):
             self.world.start(f"n{number + 1}").node.replicator.hints._max_bytes = max_hint_bytes
         self._nemesis = Nemesis(self.world, Random(random.random()))
-        self._workload = Workload(self.world, Random(random.random()))
+        self._workload = kind.workload(self.world, Random(random.random()))
 
     async def stalls(self) -> None:
         """Short stalls around the timeouts of the nodes, as of a throttled process."""
@@ -203,6 +203,7 @@ class Kind:
     is_strict: bool = False
     max_bytes: int = 1 << 20
     min_nodes: int = 3
+    workload: type[Workload] = Workload
 
 
 KINDS = {
@@ -216,6 +217,8 @@ KINDS = {
     "strict-split": Kind(Story.split, is_strict=True),
     "strict": Kind(Story.overlap, is_strict=True),
     "majority": Kind(Story.lasting_fault, is_strict=True),
+    "transactions": Kind(Story.ring, workload=TransactionWorkload),
+    "strict-transactions": Kind(Story.overlap, is_strict=True, workload=TransactionWorkload),
 }
 
 

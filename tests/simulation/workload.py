@@ -27,8 +27,11 @@ from cacheservice.node.operations import (
     Result,
     Set,
     SetResult,
+    Transaction,
+    TransactionResult,
     Write,
 )
+from cacheservice.resp.transaction import build
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.node.tasks import resolve
@@ -201,7 +204,7 @@ class Workload:
         return call, response
 
     async def _request_once(
-        self, write: KeyWrite, action: str, argument: object, timeout_ms: int
+        self, write: KeyWrite | Transaction, action: str, argument: object, timeout_ms: int
     ) -> tuple[Call, object]:
         """Retries with a request id, also after some responses. All attempts are one call in the history."""
         write.request_id, began = next(self._values), now()
@@ -246,6 +249,32 @@ class Workload:
         return call, response
 
 
+class TransactionWorkload(Workload):
+    """Sends Redis commands. Each counter has a twin, which the same transactions increment."""
+
+    async def _cache(self, key: str) -> None:
+        chance = self._random.random()
+        if chance < 0.2:
+            await self._request(_transaction(f"DEL {key}"), "set")
+        elif chance < 0.4:
+            await self._request(_transaction(f"GET {key}"), "get")
+        else:
+            await super()._cache(key)
+
+    async def _count(self, key: str) -> None:
+        one, twin = f"{{{key}}}", f"{{{key}}}:twin"
+        if self._random.random() < 0.3:
+            await self._request(_transaction(f"INCRBY {one} 0"), "add", 0)
+        else:
+            await self._request(_transaction(f"INCR {one}", f"INCR {twin}"), "add", 1)
+
+
+def _transaction(*commands: str) -> Transaction:
+    operation = build([command.encode().split() for command in commands], 3, 0)
+    operation.request_id = 0
+    return operation
+
+
 async def _serve_columns(node: SimNode, operation: Operation, timeout_ms: int) -> list[Result]:
     """Like `SimNode.serve`, but plain reads and writes take the fast path."""
     coordinator = node.node.coordinator
@@ -275,6 +304,10 @@ def _result(action: str, response: object) -> object:
             return action == "set" or response.outcome is DeleteOutcome.DELETED
         case IncrementResult():
             return response.value
+        case TransactionResult(response=[reply, *others]):
+            if any(other != reply for other in others):
+                return f"torn: {response.response}"
+            return action == "set" or (None if reply == b"_\r\n" else int(reply.split()[-1].lstrip(b":")))
         case _:
             assert isinstance(response, CollectionWritten)
             return response.size if action == "push" else next(map(int, response.response.elements), None)

@@ -13,6 +13,7 @@ from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.replicator import Replicator
+from cacheservice.node.shard import transactions
 from cacheservice.node.shard.journal import NOT_DURABLE, Journal
 from cacheservice.node.shard.shard import Shard
 
@@ -72,7 +73,7 @@ class Replica:
             versions = [self._merge_or_postpone(change) for change in changes]
         else:
             self._discard_unacknowledged(changes)
-            versions = self._shard.merge_many(changes)
+            versions = transactions.merge(self._shard, changes)
         for row, change in enumerate(changes):
             if change.kind == CHECK and change.version < versions[row] < ownership.first_version:
                 versions[row] = 0  # Asks for the whole entry, which will replace the one here.

@@ -31,7 +31,7 @@ class PendingRecords:
     voids all earlier records of its key, so that a lower version can follow it.
     """
 
-    __slots__ = ("dropped", "entries", "fences", "is_durable", "on_disk", "removals", "size")
+    __slots__ = ("dropped", "entries", "fences", "is_atomic", "is_durable", "on_disk", "removals", "size")
 
     def __init__(self) -> None:
         self.entries: dict[str, bytes] = {}
@@ -41,6 +41,8 @@ class PendingRecords:
         self.dropped: dict[str, int] = {}
         """Versions of entries that this node has dropped as unowned or outdated, by key."""
         self.fences: list[Fence] = []
+        self.is_atomic = False
+        """Whether a restart must replay all records or none, because they include a transaction."""
         self.is_durable = False
         self.size = 0
         """Approximate size in bytes."""
@@ -99,6 +101,11 @@ class Journal:
         """Records that a strict key has no entry, so that an expired one cannot return after a restart."""
         if self._namespaces.of(key).is_strict:
             self.dropped(key, 0)
+
+    def keep_together(self, keys: Sequence[str]) -> None:
+        """Has a restart replay all pending changes of a transaction's keys, or none."""
+        if any(self._pending.has(key) for key in keys):
+            self._pending.is_atomic = True
 
     def fenced(self, fence: Fence) -> None:
         """Records an invalidation, if it may concern a namespace with a journal."""

@@ -163,7 +163,7 @@ class Shard:
         self.random = random
         self._node_id = node_id
         self.namespaces = namespaces
-        self._has_strict = namespaces.any_strict
+        self.has_strict = namespaces.any_strict
         for name, policy in [("", namespaces.default), *namespaces.by_name.items()]:
             if policy.is_strict:
                 self._part(f"{name}:").evicts = False
@@ -374,7 +374,7 @@ class Shard:
     def is_repeatable(self, operation: Operation) -> bool:
         """Whether the operation may be executed twice. In a strict namespace, no write may."""
         return is_idempotent(operation) and not (
-            self._has_strict and is_write(operation) and self.namespaces.of(operation.key).is_strict
+            self.has_strict and is_write(operation) and self.namespaces.of(operation.key).is_strict
         )
 
     def _apply_once(self, operation: KeyWrite) -> tuple[Success, Change | None]:
@@ -671,7 +671,7 @@ class Shard:
 
         Returns that growth in bytes. `pending` is the growth by other writes that are not stored yet.
         """
-        if self._has_strict and not (part := self._part(key)).evicts:
+        if self.has_strict and not (part := self._part(key)).evicts:
             current = part.peek(key, self._clock.now_ms())
             replaced = None if current is None else self.compression.decompress(current)
             return part.check_headroom(key, packed, replaced, pending)

@@ -1,21 +1,23 @@
 """Executes transactions on their primary: runs the function, and then stores all of its writes or none.
 
-The changes of a transaction share one version, and reach each replica in one message. Each of its keys gets a
-completion record, so a retry is executed only if no key may have seen an earlier attempt.
+The changes of a transaction are adjacent, share one version, and reach each replica in one message. Each key
+gets a completion record, so a retry is executed only if no key may have seen an earlier attempt.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import groupby
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.errors import InvalidArgument, OutcomeUnknown, format_key
+from cacheservice.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, format_key
 from cacheservice.node.collections.edit import Patch, composed
 from cacheservice.node.collections.stored import expire_with_fields, ids_only_entry, start_of
 from cacheservice.node.operations import Change, Success, Transaction, TransactionResult
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
-from cacheservice.node.shard.response_size import ROW_BYTES, too_large
+from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, pack, value_start, version_of
 
@@ -30,12 +32,43 @@ def execute(shard: Shard, clock: Clock, operation: Transaction, room: int) -> tu
     _check_guarantees(shard, operation)
     keyspace = Keyspace(shard, clock, operation)
     if operation.request_id and (recorded := _recorded(shard, operation, keyspace.now)) is not None:
+        if result_bytes(operation, recorded) > room:
+            raise too_large()
         return recorded, [shard.confirmation(key) for key in operation.keys]
     result = TransactionResult(operation.run(keyspace))
     size = result.size + sum([ROW_BYTES + len(key) + len(item.data) for key, item in keyspace.staged.items()])
     if size > room:
         raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
     return result, _commit(shard, operation, keyspace, result) if operation.writes else []
+
+
+def merge(shard: Shard, changes: Sequence[Change]) -> list[int]:
+    """Merges changes on a replica like `Shard.merge_many`, but those of one transaction all or none.
+
+    Outside strict namespaces, an entry that does not fit counts as stored and then evicted.
+    """
+    if not (shard.has_strict or shard.journal) or len({each.version for each in changes}) == len(changes):
+        return shard.merge_many(changes)
+    versions: list[int] = []
+    for _, adjacent in groupby(changes, lambda each: each.version):
+        group = list(adjacent)
+        keys = list({each.key: None for each in group if not each.kind})
+        if len(keys) > 1 and shard.namespaces.of(keys[0]).is_strict and not _fits(shard, group):
+            versions += [0] * len(group)
+            continue
+        versions += shard.merge_many(group)
+        if len(keys) > 1 and shard.journal is not None:
+            shard.journal.keep_together(keys)
+    return versions
+
+
+def _fits(shard: Shard, changes: list[Change]) -> bool:
+    entries = [(each.key, each.packed) for each in changes if not shard.holds(each.key, each.version)]
+    try:
+        shard.make_room({key: packed for key, packed in entries if packed is not None})
+    except ResourceExhausted:
+        return False
+    return True
 
 
 def _check_guarantees(shard: Shard, operation: Transaction) -> None:
@@ -70,7 +103,7 @@ def _commit(
     }
     shard.check_room(entries)
     changes: list[Change] = []
-    for key in operation.keys:
+    for key in [*staged, *[key for key in operation.keys if key not in staged]]:
         if key in entries:
             # A replica that cannot use a patch would lack a part of the transaction until it is resent.
             is_alone = shard.makes_deltas and len(operation.keys) == 1
@@ -87,6 +120,9 @@ def _commit(
     for key in missed:
         if key not in staged:
             shard.changes.key_changed(key, version)
+    if len(staged) > 1 and shard.journal is not None:
+        shard.journal.keep_together(list(staged))
+    # An attempt that changed nothing needs a record only to stop an earlier one that is still on its way.
     is_retry = operation.first_sent_at is not None
     for change in changes:
         if operation.request_id and (staged or is_retry):
