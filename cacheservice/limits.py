@@ -6,6 +6,7 @@ from typing import Final
 
 MAX_KEY_BYTES: Final = 1024
 MAX_TAG_BYTES: Final = 128
+MAX_TAGS: Final = 16
 MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
 MAX_MEMBER_BYTES: Final = 1024

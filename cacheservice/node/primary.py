@@ -107,7 +107,10 @@ class Primary:
                 continue
             try:
                 if isinstance(operation, Transaction):
-                    if changes and len(changes) + len(operation.keys) + len(operations) - position > MAX_BATCH:
+                    if (
+                        changes
+                        and len(changes) + len(operation.keys) + len(operations) - position > MAX_BATCH
+                    ):
                         raise too_large()  # A replica accepts no more changes in one message.
                     left = room - used if position else self._shard.max_response_bytes
                     result, committed = self._transact(operation, refusal, left)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
+from cacheservice.limits import MAX_TAG_BYTES, MAX_TAGS
+from cacheservice.node.collections.checks import check
 from cacheservice.resp.database import Database
 from cacheservice.resp.protocol import OK, Error, Reply, Status
-from cacheservice.resp.table import ALL, FIRST, MAX_INTEGER, SYNTAX, command, integer, shown
+from cacheservice.resp.table import ALL, FIRST, MAX_INTEGER, SYNTAX, command, integer, shown, wrong_arity
+from cacheservice.store import Entry
+from cacheservice.store.entry import ENTRY_OVERHEAD
 
 TYPE_NAMES: Final = {
     "": "none",
@@ -20,6 +25,12 @@ TYPE_NAMES: Final = {
 NOT_ATOMIC: Final = "Atomic only for keys with one hash tag."
 ONE_TAG: Final = "The keys must have one hash tag."
 NO_SUCH_KEY: Final = "ERR no such key"
+BUSY_KEY: Final = "BUSYKEY Target key name already exists."
+_DUMP_HEADER: Final = re.compile(
+    rb"cacheservice([01])((?:[^\0]{1,%d}\0){0,%d})\0" % (MAX_TAG_BYTES, MAX_TAGS)
+)
+"""Precedes the value in a payload of DUMP: whether it is a collection, and the entry's tags."""
+_OWN_FORMAT: Final = "The payload is not in Redis's format."
 _CAPPED: Final = "A time to live is cut to the namespace's maximum, or to ten years."
 _DRIFTS: Final = "May be off by milliseconds: nodes keep the remaining time, not the date."
 EXPIRY_UNITS: Final = {b"expire": b"ex", b"pexpire": b"px", b"expireat": b"exat", b"pexpireat": b"pxat"}
@@ -79,6 +90,46 @@ def copy_replaces(args: list[bytes], database: int) -> bool:
         elif option != b"replace":
             raise Error(SYNTAX)
     return b"replace" in options
+
+
+@command("dump", 2, reads=FIRST, differences=_OWN_FORMAT)
+def dump(db: Database, args: list[bytes]) -> Reply:
+    entry = db.keyspace.dump(db.key(args[1]))
+    if entry is None:
+        return None
+    tags = "".join([tag + "\0" for tag in entry.tags]).encode()
+    return b"".join([b"cacheservice1" if entry.collection else b"cacheservice0", tags, b"\0", entry.value])
+
+
+@command("restore", -4, writes=FIRST, differences=f"{_OWN_FORMAT} The only option is `REPLACE`.")
+def restore(db: Database, args: list[bytes]) -> Reply:
+    if any(arg.lower() != b"replace" for arg in args[4:]):
+        raise Error(SYNTAX)
+    if db.kind(args[1]) and not args[4:]:
+        raise Error(BUSY_KEY)
+    ttl_ms, header = integer(args[2]), _DUMP_HEADER.match(args[3])
+    if ttl_ms < 0:
+        raise Error("ERR Invalid TTL value, must be >= 0")
+    if header is None or header[2].decode("utf-8", "ignore").encode() != header[2]:
+        raise Error("ERR DUMP payload version or checksum are wrong")
+    entry = Entry(args[3][header.end() :], 0, 0, db.keyspace.now + ttl_ms if ttl_ms else 0)
+    entry.collection, entry.tags = header[1] == b"1", tuple(header[2].decode().split("\0")[:-1])
+    if entry.collection:
+        check(entry.value)
+    db.keyspace.restore(db.key(args[1]), entry)
+    return OK
+
+
+@command("memory", -2, reads=slice(2, 3), differences="Only `USAGE`: one copy's size, before compression.")
+def memory(db: Database, args: list[bytes]) -> Reply:
+    if args[1].lower() != b"usage":
+        raise Error(f"ERR unknown subcommand '{shown(args[1])}'. Try MEMORY HELP.")
+    if len(args) < 3:
+        raise wrong_arity("memory|usage")
+    if args[3:] and (len(args) != 5 or args[3].lower() != b"samples" or integer(args[4]) < 0):
+        raise Error(SYNTAX)
+    item = db.keyspace.item(db.key(args[2]))
+    return max(ENTRY_OVERHEAD.values()) + len(args[2]) + len(item.data) if item.kind else None
 
 
 @command("expire", -3, writes=FIRST, differences=_CAPPED)

@@ -12,8 +12,8 @@ from cacheservice.node.operations import Transaction
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import hashes, keys, lists, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, key_of
-from cacheservice.resp.protocol import Error, encode
-from cacheservice.resp.table import lookup, names_in
+from cacheservice.resp.protocol import Error, Reply, encode
+from cacheservice.resp.table import command, lookup, names_in
 from cacheservice.ring import hash_tag
 
 COMMAND_MODULES: Final = [strings, keys, hashes, lists, sets, sorted_sets]
@@ -57,6 +57,12 @@ class Request:
         return replies + database.messages
 
 
+@command("publish", 3, differences="In a script, it replies 0 and publishes after the commit.")
+def publish(db: Database, args: list[bytes]) -> Reply:
+    db.publish(args[1], args[2])
+    return 0
+
+
 def build(
     commands: list[list[bytes]], version: int, database: int, watched: dict[str, int] | None = None
 ) -> Transaction:
@@ -77,6 +83,8 @@ def build(
     operation = Transaction(reads, writes, request.run, request)
     if len(operation.keys) > 1:
         _check_keys(operation.keys)
+    if len(commands) > MAX_BATCH:
+        raise Error(f"ERR a transaction must have at most {MAX_BATCH} commands for one hash tag")
     if writes:
         operation.request_id = next(_REQUEST_IDS)
     return operation

@@ -106,6 +106,7 @@ class Gateway:
         self._pubsub = pubsub
         self.default_timeout_ms = default_timeout_ms
         self.max_collection_bytes: int = node.shard.max_collection_bytes
+        self.max_message_bytes: int = node.shard.max_response_bytes
         self.compresses: bool = node.shard.compression.is_on
         """Whether any namespace stores its values compressed."""
 

@@ -31,10 +31,10 @@ from cacheservice.node.operations import (
     TransactionResult,
     Write,
 )
-from cacheservice.resp.transaction import build
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.node.tasks import resolve
+from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import Packed, value_of
 from cacheservice.v1 import collections_pb2 as pb

@@ -16,15 +16,16 @@ from cacheservice.certificates import names_in
 from cacheservice.frontends.resp.batches import FREE_BYTES, TURN_SECONDS, Batcher, Window
 from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
 from cacheservice.frontends.resp.errors import LOADING, NO_AUTH, error_reply, outcome_of
+from cacheservice.frontends.resp.execution import run_command
+from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import request_of
-from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
-from cacheservice.resp.table import COMMANDS
-from cacheservice.resp.transaction import build
+from cacheservice.resp.protocol import Error, Parser, ProtocolError, Reply, encode
+from cacheservice.resp.table import COMMANDS, lookup
 from cacheservice.rpc.server import ConnectionBudget
 from cacheservice.server.config import Settings
-from cacheservice.server.gateway import Caller, Deferred, Gateway, then
+from cacheservice.server.gateway import Caller, Deferred, Gateway
 from cacheservice.server.telemetry.redis_stats import RedisStats
 
 UNAUTHENTICATED_BYTES: Final = 16 * 1024
@@ -72,6 +73,7 @@ class Connection(Client):
         """The client's "name", "lib-name" and "lib-ver"."""
         self.intercept: Handler | None = None
         """Gets every command instead of `execute`, as within MULTI."""
+        self.multi = MultiState(self.budget, port.gateway.max_message_bytes)
         self.on_close: list[Callable[[], None]] = []
         """Functions to call once, at RESET or when the connection closes."""
         self.is_closed = False
@@ -123,8 +125,8 @@ class Connection(Client):
         local = find_local(args)
         if local is not None:
             return local.run(self, args)
-        transaction = build([args], self.version, self.database)
-        return then(self.gateway.execute(self.caller, (transaction,), None), _only_reply)
+        lookup(args)  # An unknown command needs no task.
+        return run_command(self, args)
 
     def push(self, message: Reply) -> None:
         """Sends a message after the replies of all commands that have begun. Drops a client that lags."""
@@ -350,10 +352,6 @@ class Connection(Client):
             self._run_close_hooks()
 
     def _run_close_hooks(self) -> None:
+        self.multi.clear()
         while self.on_close:
             self.on_close.pop()()
-
-
-def _only_reply(results: list[Any]) -> Reply:
-    result = results[0]
-    return error_reply(result) if isinstance(result, Exception) else Encoded(result.response[0])

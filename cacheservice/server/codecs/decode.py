@@ -7,7 +7,14 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
-from cacheservice.limits import MAX_BATCH, MAX_COLLECTION_BYTES, MAX_KEY_BYTES, MAX_TAG_BYTES, MAX_TTL_SECONDS
+from cacheservice.limits import (
+    MAX_BATCH,
+    MAX_COLLECTION_BYTES,
+    MAX_KEY_BYTES,
+    MAX_TAG_BYTES,
+    MAX_TAGS,
+    MAX_TTL_SECONDS,
+)
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.encoding import check_size
 from cacheservice.node.collections.stored import MAX_IDS_BYTES
@@ -35,7 +42,6 @@ from cacheservice.v1 import admin_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire_format import ViewedMessage
 
-MAX_TAGS = 16
 MAX_LEASE_WAIT_MS = 60_000
 MIN_PERIOD_SECONDS = 0.001
 MAX_VERSION = 2**63

@@ -209,3 +209,18 @@ def test_other_files_are_told_apart(tmp_path: Path, content: bytes, reason: str)
     path.write_bytes(content)
     with pytest.raises(InvalidFile, match=reason):
         JournalReader(path)
+
+
+def test_an_atomic_append_is_read_whole_or_not_at_all(tmp_path: Path) -> None:
+    path = tmp_path / "journal"
+    group = [SnapshotBlock(kind, JOURNALED, [(kind, b"row")]) for kind in (TOMBSTONES, ENTRIES)]
+    writer = JournalWriter(path, OPENING)
+    writer.append(group, is_atomic=True)
+    first_end = writer.size
+    writer.append(group, 1, is_atomic=True)
+    writer.close()
+    assert read(path) == group * 2
+    content = path.read_bytes()
+    for size in range(first_end, len(content), 7):
+        path.write_bytes(content[:size])
+        assert read(path) == group

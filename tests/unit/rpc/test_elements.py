@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.limits import MAX_BATCH
-from cacheservice.server.codecs.decode import MAX_TAGS
+from cacheservice.limits import MAX_BATCH, MAX_TAGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire_format import (

@@ -1,0 +1,165 @@
+"""Executes commands on keys outside a batch: atomically if they have one hash tag, or else in parts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any, Final, Protocol
+
+from cacheservice.errors import AnswerTooLarge, CacheServiceError
+from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
+from cacheservice.frontends.resp.errors import error_reply
+from cacheservice.resp.database import key_of
+from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces
+from cacheservice.resp.protocol import OK, Encoded, Error, Reply, encode
+from cacheservice.resp.splitting import Split, may_split
+from cacheservice.resp.transaction import CrossSlot, build
+from cacheservice.server.gateway import Caller, Deferred, Gateway, Transaction, TransactionResult, resolve
+
+RENAME_ATTEMPTS: Final = 5
+
+
+class Session(Protocol):
+    """The part of `Connection` that this module needs."""
+
+    gateway: Gateway
+    caller: Caller
+    version: int
+    database: int
+
+    def execute(self, args: list[bytes]) -> Any: ...
+
+
+async def run_command(session: Session, args: list[bytes]) -> Reply:
+    """Executes one command of the table. Raises Error or CacheServiceError."""
+    try:
+        return (await run_commands(session, [args]))[0]
+    except CrossSlot:
+        if args[0].lower() == b"rename":
+            return await _rename(session, args[1], args[2])
+        if args[0].lower() == b"copy":
+            return int(await _copy(session, args[1], args[2], copy_replaces(args, session.database)))
+        raise
+
+
+async def run_commands(
+    session: Session, commands: list[list[bytes]], watched: dict[str, int] | None = None
+) -> list[Reply]:
+    """Returns the commands' replies; none if a watched key has changed. After CrossSlot, nothing has run."""
+    try:
+        response = await _transact(session, commands, watched)
+    except CrossSlot:
+        if watched or not may_split(commands):
+            raise
+        return await _run_split(session, Split(commands, session.database))
+    for at in range(len(commands), len(response), 2):
+        await reply_to(session, [b"publish", response[at], response[at + 1]])
+    return [Encoded(reply) for reply in response[: len(commands)]]
+
+
+async def reply_to(session: Session, args: list[bytes]) -> Reply:
+    """Executes any command, and waits for its reply, which may be an error."""
+    try:
+        reply = session.execute(args)
+        while isinstance(reply, Deferred) or asyncio.iscoroutine(reply):
+            reply = await (resolve(reply) if isinstance(reply, Deferred) else reply)
+    except (Error, CacheServiceError) as error:
+        return error_reply(error)
+    return reply
+
+
+async def versions_of(session: Session, keys: Iterable[str]) -> dict[str, int]:
+    """Returns the present versions of the keys, to be passed on as `watched`."""
+    reads = [build([], session.version, 0, {key: 0}) for key in keys]
+    outcomes = await _execute(session, reads)
+    return {read.key: int(_response(each)[0]) for read, each in zip(reads, outcomes, strict=True)}
+
+
+async def _transact(
+    session: Session, commands: list[list[bytes]], watched: dict[str, int] | None = None
+) -> list[bytes]:
+    [outcome] = await _execute(session, [build(commands, session.version, session.database, watched)])
+    return _response(outcome)
+
+
+async def _run_split(session: Session, split: Split) -> list[Reply]:
+    transactions = [build(group, session.version, session.database) for group in split.groups]
+    responses = [
+        outcome if isinstance(outcome, list) else [encode(error_reply(outcome), session.version)] * len(group)
+        for group, outcome in zip(split.groups, await _execute(session, transactions), strict=True)
+    ]
+    return split.replies(responses)
+
+
+async def _execute(
+    session: Session, transactions: list[Transaction]
+) -> list[list[bytes] | CacheServiceError]:
+    """Executes independent transactions, a window at a time. Returns the response or error of each."""
+    gateway, size = session.gateway, 0
+    outcomes: list[list[bytes] | CacheServiceError] = []
+    while len(outcomes) < len(transactions):
+        if outcomes:
+            await asyncio.sleep(0)
+        window = _window(transactions, len(outcomes))
+        results = await resolve(gateway.execute(session.caller, window, None))
+        for transaction, first in zip(window, results, strict=True):
+            result = first
+            if isinstance(result, AnswerTooLarge):
+                [result] = await resolve(gateway.execute(session.caller, [transaction], None))
+            if isinstance(result, CacheServiceError):
+                outcomes.append(result)
+                continue
+            assert isinstance(result, TransactionResult)
+            outcomes.append(result.response)
+            size += result.size
+            if size > gateway.max_message_bytes:
+                raise Error(
+                    f"ERR a reply must be at most {gateway.max_message_bytes} bytes (max_message_bytes)"
+                )
+    return outcomes
+
+
+def _window(transactions: list[Transaction], start: int) -> list[Transaction]:
+    window, size = transactions[start : start + MAX_WINDOW_KEYS], 0
+    for count, transaction in enumerate(window[:-1], 1):
+        size += transaction.request.size()
+        if size > MAX_WINDOW_BYTES:
+            return window[:count]
+    return window
+
+
+def _response(outcome: list[bytes] | CacheServiceError) -> list[bytes]:
+    if isinstance(outcome, CacheServiceError):
+        raise error_reply(outcome)
+    return outcome
+
+
+async def _rename(session: Session, source: bytes, target: bytes) -> Reply:
+    """Copies the entry, and deletes the source unless it has changed. A failure may leave both keys."""
+    # Renaming a key to itself checks that it exists, and that the caller may delete it.
+    _check((await _transact(session, [[b"rename", source, source]]))[0])
+    for attempt in range(RENAME_ATTEMPTS):
+        watched = await versions_of(session, [key_of(session.database, source)])
+        if not await _copy(session, source, target, True):
+            return OK if attempt else Error(NO_SUCH_KEY)
+        if await _transact(session, [[b"del", source]], watched):
+            return OK
+    raise Error("ERR the key was copied but not removed, because it keeps changing; use a common hash tag")
+
+
+async def _copy(session: Session, source: bytes, target: bytes, replaces: bool) -> bool:
+    dump, ttl = await _transact(session, [[b"dump", source], [b"pttl", source]])
+    ttl_ms = int(ttl[1:])
+    if ttl_ms < -1:
+        return False
+    restore = [b"restore", target, b"%d" % max(0, ttl_ms), dump[dump.index(b"\n") + 1 : -2]]
+    [reply] = await _transact(session, [[*restore, b"replace"] if replaces else restore])
+    if reply == encode(Error(BUSY_KEY), session.version):
+        return False
+    _check(reply)
+    return True
+
+
+def _check(reply: bytes) -> None:
+    if reply.startswith(b"-"):
+        raise Error(reply[1:-2].decode("utf-8", "surrogateescape"))

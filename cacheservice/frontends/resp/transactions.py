@@ -1,0 +1,158 @@
+"""MULTI, EXEC, DISCARD and WATCH.
+
+The queued commands on keys become one transaction, and the others run after its commit. A command that
+affects later ones, such as SELECT or FLUSHDB, ends a stage: the commands after it are another transaction.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from cacheservice.frontends.resp.connection import Connection
+from cacheservice.frontends.resp.execution import reply_to, run_commands, versions_of
+from cacheservice.frontends.resp.registry import LOCAL_NAMES, command, find_local
+from cacheservice.limits import MAX_BATCH
+from cacheservice.resp.database import key_of
+from cacheservice.resp.protocol import (
+    ARGUMENT_OVERHEAD,
+    NULL_ARRAY,
+    OK,
+    Encoded,
+    Error,
+    Reply,
+    Status,
+    encode,
+)
+from cacheservice.resp.splitting import may_split
+from cacheservice.resp.table import lookup
+from cacheservice.resp.transaction import build
+
+MAX_QUEUED: Final = 5 * MAX_BATCH
+"""Maximum number of commands between MULTI and EXEC."""
+
+_QUEUED: Final = Status("QUEUED")
+_OMITTED: Final = Error("ERR the command has run, but the replies exceed max_message_bytes")
+_IMMEDIATE: Final = (b"exec", b"discard", b"quit", b"reset")
+_FORBIDDEN: Final = (b"multi", b"watch", b"hello", b"auth")
+_INDEPENDENT: Final = (b"publish", b"ping", b"echo", b"time", b"info", b"client", b"script", b"unwatch")
+"""Commands of the front end that need not run before the later commands on keys."""
+
+
+@command("multi", 1, "Atomic for keys with one hash tag. Across tags, only reads or only blind writes.")
+def multi(connection: Connection, _: list[bytes]) -> Reply:
+    connection.intercept = _enqueue
+    return OK
+
+
+def _enqueue(connection: Connection, args: list[bytes]) -> Any:
+    state, name = connection.multi, args[0].lower()
+    try:
+        found = find_local(args) or lookup(args)
+        if name in _IMMEDIATE:
+            return connection.execute(args)
+        if name in _FORBIDDEN or name.endswith(b"subscribe"):
+            raise Error(f"ERR Command '{found.name}' not allowed inside a transaction")
+        if len(state.commands) >= MAX_QUEUED:
+            raise Error(f"ERR a transaction must have at most {MAX_QUEUED} commands")
+        if not state.has_failed:
+            state.charge(sum(map(len, args)) + ARGUMENT_OVERHEAD * (len(args) + 1))
+            state.commands.append(args)
+    except Error:
+        state.clear()
+        state.has_failed = True
+        raise
+    return _QUEUED
+
+
+@command("discard", 1)
+def discard(connection: Connection, _: list[bytes]) -> Reply:
+    _leave(connection, "DISCARD")
+    connection.multi.clear()
+    return OK
+
+
+@command("exec", 1, "Commands without keys, such as `PUBLISH`, run after the commit.")
+async def exec_(connection: Connection, _: list[bytes]) -> Reply:
+    _leave(connection, "EXEC")
+    state = connection.multi
+    try:
+        if state.has_failed:
+            raise Error("EXECABORT Transaction discarded because of previous errors.")
+        return await _run(connection, _stages(state.commands), state.watched)
+    finally:
+        state.clear()
+
+
+def _leave(connection: Connection, name: str) -> None:
+    if connection.intercept is not _enqueue:
+        raise Error(f"ERR {name} without MULTI")
+    connection.intercept = None
+
+
+def _has_keys(args: list[bytes]) -> bool:
+    return args[0].lower() not in LOCAL_NAMES
+
+
+def _stages(commands: list[list[bytes]]) -> list[list[list[bytes]]]:
+    stages: list[list[list[bytes]]] = [[]]
+    for args in commands:
+        stages[-1].append(args)
+        if not (_has_keys(args) or args[0].lower() in _INDEPENDENT):
+            stages.append([])
+    return stages
+
+
+async def _run(connection: Connection, stages: list[list[list[bytes]]], watched: dict[str, int]) -> Reply:
+    parts = [list(filter(_has_keys, stage)) for stage in stages]
+    if any(parts[1:]):
+        _check_stages(connection, parts, watched)
+    if watched and not parts[0] and await versions_of(connection, watched) != watched:
+        return NULL_ARRAY
+    replies: list[Reply] = []
+    room = connection.gateway.max_message_bytes
+    for stage, part in zip(stages, parts, strict=True):
+        committed = await run_commands(connection, part, watched) if part else []
+        if part and not committed:
+            return NULL_ARRAY
+        remaining = iter(committed)
+        for args in stage:
+            reply = next(remaining) if _has_keys(args) else await reply_to(connection, args)
+            encoded = encode(reply, connection.version)
+            room -= len(encoded)
+            replies.append(Encoded(encoded) if room >= 0 else _OMITTED)
+    return replies
+
+
+def _check_stages(connection: Connection, parts: list[list[list[bytes]]], watched: dict[str, int]) -> None:
+    """Raises Error, before the first stage runs, if the commands need an atomicity that they cannot have."""
+    commands = [args for part in parts for args in part]
+    if watched or not may_split(commands):
+        if watched or commands not in parts:
+            raise Error("EXECABORT Transaction discarded, because SELECT, KEYS or the like would divide it.")
+        build(commands, connection.version, connection.database)
+
+
+@command(
+    "watch",
+    -2,
+    "The keys must have the transaction's hash tag. `DEL` of a missing key counts as a change. "
+    "A missing key that is created and then expires or is evicted does not.",
+)
+async def watch(connection: Connection, args: list[bytes]) -> Reply:
+    state = connection.multi
+    had_failed, state.has_failed = state.has_failed, True  # A pipelined EXEC must not run unguarded.
+    if len(state.watched) + len(args) - 1 > MAX_BATCH:
+        raise Error(f"ERR at most {MAX_BATCH} keys can be watched")
+    keys = {key_of(connection.database, name) for name in args[1:]} - state.watched.keys()
+    versions = await versions_of(connection, sorted(keys))
+    state.charge(sum(len(key.encode()) + 3 * ARGUMENT_OVERHEAD for key in keys))
+    state.watched.update(versions)
+    state.has_failed = had_failed
+    return OK
+
+
+@command("unwatch", 1)
+def unwatch(connection: Connection, _: list[bytes]) -> Reply:
+    if not connection.multi.commands:  # Otherwise EXEC is running, and will do it.
+        connection.multi.clear()
+    return OK

@@ -1,0 +1,75 @@
+"""Splits commands whose keys have different hash tags, if they make sense without atomicity."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.resp.database import key_of
+from cacheservice.resp.protocol import OK, Encoded, Reply
+from cacheservice.resp.table import lookup, names_in
+from cacheservice.ring import hash_tag
+
+_ARGUMENTS_PER_KEY: Final = {b"mget": 1, b"mset": 2, b"del": 1, b"unlink": 1, b"exists": 1, b"touch": 1}
+_BLIND_WRITES: Final = frozenset(
+    [
+        *(b"set", b"setex", b"psetex", b"mset", b"del", b"unlink"),
+        *(b"expire", b"pexpire", b"expireat", b"pexpireat", b"persist"),
+        *(b"hset", b"hmset", b"hdel", b"sadd", b"srem", b"zadd", b"zrem", b"lpush", b"rpush", b"ltrim"),
+    ]
+)
+
+
+def may_split(commands: list[list[bytes]]) -> bool:
+    """Whether the commands only read, like MGET, or only write blindly, like MSET."""
+    return all(map(_is_blind, commands)) or not any(names_in(args, lookup(args).writes) for args in commands)
+
+
+def _is_blind(args: list[bytes]) -> bool:
+    name = args[0].lower()
+    if name == b"set":
+        return not any(arg.lower() in (b"nx", b"xx", b"get", b"ifeq") for arg in args[3:])
+    return name in _BLIND_WRITES
+
+
+class Split:
+    """The commands as one transaction for each hash tag, and the way to reassemble their replies."""
+
+    def __init__(self, commands: list[list[bytes]], database: int) -> None:
+        self.groups: list[list[list[bytes]]] = []
+        self._commands = commands
+        self._group_of: dict[str, int] = {}
+        self._places = [[self._add(part, database) for part in _parts(args)] for args in commands]
+
+    def replies(self, responses: list[list[bytes]]) -> list[Reply]:
+        """Returns a reply for each original command, given the encoded replies of each group."""
+        return [
+            _joined(args[0].lower(), [responses[group][row] for group, row in places])
+            for args, places in zip(self._commands, self._places, strict=True)
+        ]
+
+    def _add(self, args: list[bytes], database: int) -> tuple[int, int]:
+        found = lookup(args)
+        names = names_in(args, found.writes) or names_in(args, found.reads) or [b""]
+        group = self._group_of.setdefault(hash_tag(key_of(database, names[0])), len(self.groups))
+        if group == len(self.groups):
+            self.groups.append([])
+        self.groups[group].append(args)
+        return group, len(self.groups[group]) - 1
+
+
+def _parts(args: list[bytes]) -> list[list[bytes]]:
+    width = _ARGUMENTS_PER_KEY.get(args[0].lower())
+    if width is None:
+        return [args]
+    if (len(args) - 1) % width:
+        return [[args[0], args[1], b"", args[1]]]  # Gets the same error, but with only one key.
+    return [[args[0], *args[at : at + width]] for at in range(1, len(args), width)]
+
+
+def _joined(name: bytes, replies: list[bytes]) -> Reply:
+    for reply in replies:
+        if len(replies) == 1 or reply.startswith(b"-"):
+            return Encoded(reply)
+    if name == b"mget":
+        return [Encoded(reply.removeprefix(b"*1\r\n")) for reply in replies]
+    return OK if name == b"mset" else sum([int(reply[1:]) for reply in replies])

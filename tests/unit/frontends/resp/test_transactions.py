@@ -1,0 +1,109 @@
+"""MULTI, WATCH, and commands whose keys have different owners."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cacheservice.resp.database import key_of, name_of
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+
+
+async def multi(redis: RedisClient, *commands: str) -> Any:
+    return (await redis.pipeline("MULTI", *commands, "EXEC"))[-1]
+
+
+async def test_commands_across_owners() -> None:
+    async with redis_cluster(3) as cluster:
+        redis, keys = await cluster.connect(), [f"key{number}" for number in range(12)]
+        mset = "MSET " + " ".join(f"{key} {key}" for key in keys)
+        assert await multi(redis, mset, *(f"EXPIRE {key} 900" for key in keys)) == [b"OK", *[1] * 12]
+        assert await multi(redis, "MGET key1 none key2", "EXISTS key1 key1 key3") == [
+            [b"key1", None, b"key2"],
+            3,
+        ]
+        assert await redis(["DEL", "none", *keys, *keys]) == 12
+        await multi(redis, "HSET key0 field value", "EXPIRE key0 900")
+        for number in range(11):
+            assert await redis(f"RENAME key{number} key{number + 1}") == b"OK"
+        assert await redis(["EXISTS", *keys]) == 1
+        assert await redis.pipeline("COPY key11 a", "COPY key11 a", "COPY key11 a REPLACE") == [1, 0, 1]
+        assert await redis.pipeline("HGET a field", "PERSIST a", "COPY none a") == [b"value", 1, 0]
+        assert await redis("RENAME none a") == "ERR no such key"
+        assert "wrong number" in await redis("MSET a 1 b")
+
+
+async def test_a_need_for_atomicity_across_hash_tags_is_refused(redis: RedisClient) -> None:
+    refusal = await multi(redis, "DECR {x}a", "INCR b")
+    assert refusal.startswith("CROSSSLOT")
+    assert "'{x}a' has the hash tag 'x', and 'b' has 'b'" in refusal
+    for commands in ["GET a", "SET b 1"], ["SET a 1 NX", "SET b 1"], ["SELECT 1", "MSETNX a 1 b 1"]:
+        assert (await multi(redis, *commands)).startswith("CROSSSLOT")
+    await redis("WATCH a")
+    assert (await multi(redis, "SET b 1")).startswith("CROSSSLOT")
+    assert (await multi(redis, "INCR b", "SELECT 1", "INCR b")).startswith("EXECABORT")
+    assert await redis("EXISTS a b {x}a") == 0
+
+
+async def test_the_queue(redis: RedisClient) -> None:
+    assert await redis.pipeline("EXEC", "DISCARD") == ["ERR EXEC without MULTI", "ERR DISCARD without MULTI"]
+    assert await multi(redis) == []
+    for refused in "NOSUCH", "GET", "MULTI", "WATCH a":
+        assert (await multi(redis, "SET a 1", refused, "SET a 2")).startswith("EXECABORT")
+    for end in "DISCARD", "RESET":
+        await redis.pipeline("MULTI", "SET a 1", end)
+    first, error, *rest = await multi(redis, "INCR a", "LPOP a", "PING", "INCR a")
+    assert (first, str(error)[:9], rest) == (1, "WRONGTYPE", [b"PONG", 2])
+    assert await multi(redis, "GET a", "SELECT 1", "GET a") == [b"2", b"OK", None]
+
+
+async def test_the_queue_and_the_replies_are_bounded() -> None:
+    async with redis_cluster(max_value_bytes=50_000, max_message_bytes=120_000) as cluster:
+        redis, writes = await cluster.connect(), [f"SET {key} {'x' * 50_000}" for key in "abc"]
+        *_, refusal, aborted = await redis.pipeline("MULTI", *writes, "EXEC")
+        assert "max_message_bytes" in refusal
+        assert aborted.startswith("EXECABORT")
+        await redis.pipeline(*writes)
+        assert "max_message_bytes" in await multi(redis, "GET a", "GET b", "GET c")
+        assert "max_value_bytes" in await redis("SETRANGE a 50000 x")
+
+
+async def test_watch(cluster: RedisCluster, redis: RedisClient) -> None:
+    other = await cluster.connect()
+    for between, aborts in [
+        (["SET a 1", "DEL a"], True),
+        (["SET a 1"], True),
+        (["SET a 2 NX", "GET a"], False),
+        (["EXPIRE a 900"], True),
+    ]:
+        for command in "INCR {a}b", "PING":
+            await redis("WATCH a")
+            await other.pipeline(*between)
+            assert (await multi(redis, command) is None) == aborts
+    await redis.pipeline("WATCH a", "SET a 3", "UNWATCH")
+    assert await multi(redis, "INCR {a}b") == [2]
+    assert "1024 bytes" in await redis("WATCH " + "k" * 2_000)
+    assert (await multi(redis, "INCR a")).startswith("EXECABORT")
+
+
+async def test_edge_cases_of_strings_and_expiry(redis: RedisClient) -> None:
+    assert await redis.pipeline("SET a 1", "EXPIREAT a 0", "EXISTS a") == [b"OK", 1, 0]
+    assert await multi(redis, "SET a 007 PX 900600", "TTL a", "GETRANGE a 5 9") == [b"OK", 901, b""]
+    assert "not an integer" in await redis("INCR a")
+    assert "invalid expire time" in await redis("SET a 1 EX -5")
+    assert await redis("MEMORY USAGE a") > 3
+    assert await redis.pipeline("DEL a a", "INCRBYFLOAT a 1000.1") == [1, b"1000.1"]
+
+
+async def test_restore_checks_its_payload_and_rename_keeps_tags(redis: RedisClient) -> None:
+    for damaged in b"other", b"cacheservice1\0text", b"cacheservice0\xff\0\0":
+        assert (await redis(["RESTORE", "a", "0", damaged])).startswith("ERR")
+    tagged = b"cacheservice0one\0two\0\0va\0\0lue"
+    assert await redis.pipeline(["RESTORE", "a", "0", tagged], "RENAME a b") == [b"OK", b"OK"]
+    assert await redis.pipeline("DUMP b", "GET b") == [tagged, b"va\0\0lue"]
+
+
+def test_each_key_belongs_to_one_database() -> None:
+    for number in 0, 1, 11:
+        for name in b"", b"a", b"@db1:a", b"\xff":
+            found = {other: name_of(other, key_of(number, name)) for other in (0, 1, 11)}
+            assert found == {0: None, 1: None, 11: None, number: name}
