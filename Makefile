@@ -79,7 +79,7 @@ settings: $(VENV)/dev ## Generate the table in docs/reference/settings.md and th
 	$(BIN)/python -m tests.write_settings
 lock: $(VENV)/dev ## Update the versions and hashes that the image installs
 	{ head -1 deploy/image/requirements.txt; $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
-	    --no-header --no-emit-index-url --extra server --extra import pyproject.toml; } > build-requirements.txt
+	    --no-header --no-emit-index-url --extra server --extra import --extra lua pyproject.toml; } > build-requirements.txt
 	mv build-requirements.txt deploy/image/requirements.txt
 wheels: $(VENV)/made ## Build compiled wheels for this machine's processor (on Linux needs Docker or Podman)
 	$(PIP) cibuildwheel==4.4.0
@@ -93,7 +93,7 @@ $(VENV)/made:
 	$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
 	$(PIP) uv==0.13.15; touch $@
 $(addprefix $(VENV)/,run test dev docs benchmark): $(VENV)/made pyproject.toml
-	@echo "Installing into $(VENV)" && { $(call install,$(@F:run=server)); } && touch $(VENV)/run $@
+	@echo "Installing into $(VENV)" && { $(call install,$(@F:run=lua)); } && touch $(VENV)/run $@
 # The stubs are generated with the oldest supported protobuf, which newer tools cannot share an environment with.
 .venv-proto/done: tests/stub_tools.txt
 	$(PYTHON) -m venv .venv-proto && .venv-proto/bin/pip install --quiet --disable-pip-version-check --requirement $< && touch $@

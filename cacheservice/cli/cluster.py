@@ -135,7 +135,7 @@ async def _spawn(node: ChildNode, seeds: str, max_memory: str, log: BinaryIO) ->
         *("--node-id", node.node_id, "--listen", node.address, "--seeds", seeds),
         *("--cluster-id", node.cluster_id, "--max-memory", max_memory),
         *("--http-listen", node.http_address, "--http-keys", "shown"),
-        *("--redis-listen", f"{HOST}:{node.redis_port}"),
+        *("--redis-listen", f"{HOST}:{node.redis_port}", "--redis-scripts", "true"),
         env={name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=log,

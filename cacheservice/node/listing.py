@@ -55,7 +55,7 @@ class Listing:
         """
         while not self._ownership.is_serving():
             may_serve_soon = self._ownership.joined or not self._ownership.term
-            if not (may_serve_soon and await self._wait(deadline)):
+            if not (may_serve_soon and await self.wait(deadline)):
                 raise self._ownership.no_lease()
         if term in (0, self._ownership.term):
             return self._ownership.configuration
@@ -73,7 +73,7 @@ class Listing:
         while True:
             first = await self.configuration(term, deadline)
             page, is_complete = await self._read(first, skipped, prefix, start, limits)
-            if is_complete or not (self._ownership.configuration.is_lagging and await self._wait(deadline)):
+            if is_complete or not (self._ownership.configuration.is_lagging and await self.wait(deadline)):
                 ended = self._ended.get(first.term)
                 return page, is_complete and (ended is None or ended[1] == self._handoff.dropped_unowned)
 
@@ -96,7 +96,7 @@ class Listing:
         page = await self._sweeps.scan(prefix, start, limits, lists)
         return page, is_complete
 
-    async def _wait(self, deadline: int) -> bool:
+    async def wait(self, deadline: int) -> bool:
         """Waits until the cluster's configuration changes or is confirmed. Returns False after `deadline`."""
         left_ms = deadline - self._clock.now_ms()
         if left_ms > 0:

@@ -10,13 +10,13 @@ from cacheservice.errors import format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import Transaction
 from cacheservice.node.shard.keyspace import Keyspace
-from cacheservice.resp import hashes, keys, lists, sets, sorted_sets, strings
+from cacheservice.resp import hashes, keys, lists, scripting, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, key_of
 from cacheservice.resp.protocol import Error, Reply, encode
 from cacheservice.resp.table import command, lookup, names_in
 from cacheservice.ring import hash_tag
 
-COMMAND_MODULES: Final = [strings, keys, hashes, lists, sets, sorted_sets]
+COMMAND_MODULES: Final = [strings, keys, hashes, lists, sets, sorted_sets, scripting]
 """Importing these modules fills the table of commands."""
 
 _REQUEST_IDS: Final = count(1 + secrets.randbits(61))

@@ -162,7 +162,10 @@ class NodeServer:
         core = Membership(local, MembershipConfig(settings.cluster_id), random.Random(), clock.now_ms())
         self._core = core
         self._bounds = Bounds(
-            settings.max_value_bytes, settings.replication_factor, settings.max_collection_bytes
+            settings.max_value_bytes,
+            settings.replication_factor,
+            settings.max_collection_bytes,
+            settings.redis_scripts,
         )
         namespaces = namespaces_of(settings)
         awaits_disk = namespaces.awaits_disk if namespaces.strictest_journal() is JournalMode.WRITE else None

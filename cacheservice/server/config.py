@@ -242,6 +242,8 @@ class Settings(LoadSettings, BaseSettings):
     redis_listen: Address | None = None
     """HOST:PORT of an additional port that speaks the Redis protocol, with the same TLS and access file as
     listen. By default there is none."""
+    redis_scripts: bool = False
+    """Whether Redis clients may run Lua scripts (EVAL). Set it on every node. Needs the extra `lua`."""
     zone: Annotated[str, Field(max_length=MAX_NAME_LENGTH)] = ""
     """The node's availability zone, or its rack or room. Replicas are placed in different zones if
     possible."""

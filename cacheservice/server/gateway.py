@@ -172,6 +172,13 @@ class Gateway:
             results = then(results, _hide_compressed_sizes)
         return then(results, partial(with_errors, denied)) if denied else results
 
+    def execute_internal(self, caller: Caller, operation: Operation) -> MaybeDeferred[list[Result]]:
+        """Executes an operation on a front end's own key, for which the caller needs no rights."""
+        timeout = self._admit(caller, None)
+        if self._has_rules:
+            self._access.denied_keys(caller, [operation.key], reads=False, writes=False)  # The rate limit.
+        return self._in_flight(caller, self._coordinator.execute([operation], timeout))
+
     def get_many(
         self,
         caller: Caller,
@@ -222,15 +229,18 @@ class Gateway:
         return then(writes, partial(_with_denied, denied)) if denied else writes
 
     def scan(
-        self, caller: Caller, request: ScanRequest, timeout_ms: int | None
+        self, caller: Caller, request: ScanRequest, timeout_ms: int | None, cursor: int | None = None
     ) -> MaybeDeferred[ScanResponse]:
-        """Returns one page of the cluster's entries with a prefix. Raises PermissionDenied."""
+        """Returns one page of the cluster's entries with a prefix. Raises PermissionDenied.
+
+        An integer `cursor` replaces the request's page token; see `ClusterScan.page_at`.
+        """
         prefix, _ = decode.page_of_scan(request)
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "read", prefix)
-        page: MaybeDeferred[ScanResponse] = self._in_flight(
-            caller, self._coordinator.spawn(self._scans.page(request, timeout))
-        )
+        scans = self._scans
+        listing = scans.page(request, timeout) if cursor is None else scans.page_at(cursor, request, timeout)
+        page: MaybeDeferred[ScanResponse] = self._in_flight(caller, self._coordinator.spawn(listing))
         return then(page, partial(self._finish_scan, caller))
 
     def invalidate(

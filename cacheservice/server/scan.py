@@ -6,13 +6,16 @@ import re
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
+from xxhash import xxh3_64_intdigest
+
 from cacheservice.clock import Clock
-from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
 from cacheservice.node.shard.sweeps import Limits
-from cacheservice.server.codecs import decode, encode
+from cacheservice.server.codecs import decode, encode, page_token
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -22,6 +25,9 @@ _TOKEN = re.compile(rf"([0-9a-f]{{1,16}}):({_NAME}):([0-9a-f-]*):{_NAMES}:{_NAME
 _MAX_TOKEN_CHARACTERS = 65_536
 """Maximum length of a page token, with room for the ids of all nodes."""
 TIMEOUT_MS = 2_000
+_FINGERPRINTS = 1 << 20
+_DROPPED_BITS = 42
+"""Low bits of a position that an integer cursor omits. It is below 2**53 up to 2,048 partitions in all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +99,49 @@ class ClusterScan:
         response.unreachable[:] = sorted({*cursor.skipped, *cursor.partial, *self._node.lost_nodes()})
         response.ring_epoch = self._node.ring_epoch()
         return response
+
+    async def page_at(self, cursor: int, request: pb.ScanRequest, timeout_ms: int) -> pb.ScanResponse:
+        """Returns the page at an integer cursor; 0 is the first. `next_page_token` is a cursor in decimal.
+
+        A cursor has room only for a node, an approximate position, and a fingerprint of the configuration. If
+        that has changed, the scan starts over. So entries may repeat, but no node is ever skipped.
+        The fingerprint takes the place of `ring_epoch`.
+
+        Raises NotReady if a node neither responds nor is excluded in time.
+        """
+        deadline = self._clock.now_ms() + timeout_ms
+        budget, listing = RequestBudget(self._clock, deadline, 0), self._node.listing
+        while True:
+            configuration = await listing.configuration(0, deadline)
+            page = await self._page_in(configuration, cursor, request, budget)
+            if page is not None:
+                return page
+            if configuration.term == self._node.ownership.term and not await listing.wait(deadline):
+                raise NotReady("a node did not list its keys in time; try again")
+
+    async def _page_in(
+        self, configuration: Configuration, cursor: int, request: pb.ScanRequest, budget: RequestBudget
+    ) -> pb.ScanResponse | None:
+        """Fills a page from as many nodes as it takes. Returns None if entries may be missing."""
+        names, intact = sorted(configuration.members), _Cursor(configuration.term)
+        identity = f"{configuration.term}:{configuration.first_version}".encode()
+        fingerprint = xxh3_64_intdigest(identity) % _FINGERPRINTS or 1
+        place = cursor // _FINGERPRINTS if cursor % _FINGERPRINTS == fingerprint else 0
+        position, index = divmod(place, len(names))
+        page = pb.ScanResponse(ring_epoch=fingerprint)
+        while index < len(names) and len(page.entries) < request.page_size:
+            request.page_token = page_token.unmarked(position << _DROPPED_BITS)
+            part, outcome = await self._page_or_skip(names[index], request, intact, budget)
+            if outcome != intact:
+                return None
+            page.entries.extend(part.entries)
+            if part.next_page_token:
+                position = page_token.position_in(part.next_page_token) >> _DROPPED_BITS
+                break
+            position, index = 0, index + 1
+        if index < len(names):
+            page.next_page_token = str((position * len(names) + index) * _FINGERPRINTS + fingerprint)
+        return page
 
     async def local_page(
         self, request: pb.ScanRequest, skipped: Collection[str], term: int, timeout_ms: int

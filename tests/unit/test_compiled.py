@@ -55,6 +55,10 @@ LEFT_OUT = {
     "client/batching/abandoned.py",
     "node/cluster/configuration.py",
     "node/cluster/succession.py",
+    "resp/glob.py",
+    "resp/lua/interpreter.py",
+    "resp/lua/worker.py",
+    "resp/scripting.py",
     "server/codecs/configuration.py",
     "server/codecs/gossip.py",
 }

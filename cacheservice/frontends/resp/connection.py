@@ -12,6 +12,8 @@ from time import monotonic
 from types import CoroutineType
 from typing import Any, Final
 
+from cachetools import LRUCache
+
 from cacheservice.certificates import names_in
 from cacheservice.frontends.resp.batches import FREE_BYTES, TURN_SECONDS, Batcher, Window
 from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
@@ -30,11 +32,16 @@ from cacheservice.server.telemetry.redis_stats import RedisStats
 
 UNAUTHENTICATED_BYTES: Final = 16 * 1024
 """Maximum size of a command before authentication."""
+SCRIPT_CACHE_BYTES: Final = 4 * 1024 * 1024
 
 _BEFORE_AUTH: Final = (b"auth", b"hello", b"quit", b"reset")
 _BEFORE_JOIN: Final = (*_BEFORE_AUTH, b"client", b"command", b"config", b"info", b"select")
 _HTTP: Final = (b"post", b"host:")
 """A web page can make a browser send commands in the body of a request, which has one of these before it."""
+
+
+def _script_bytes(source: bytes) -> int:
+    return len(source) + 400  # With its digest, and the rows of the cache.
 
 
 class Port:
@@ -47,6 +54,8 @@ class Port:
         self.clients = clients
         self.batcher = Batcher(gateway, stats)
         self.max_value_bytes = int(settings.max_value_bytes)
+        self.scripts: Any = LRUCache(SCRIPT_CACHE_BYTES, _script_bytes)
+        """The sources of Lua scripts, by their SHA-1 digests."""
         self.started_at = monotonic()
         self.tasks: set[asyncio.Task[Any]] = set()
         """Tasks that are cancelled when the port closes."""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import cast
 
-from cacheservice.frontends.resp import introspection, session, transactions  # noqa: F401 (they register their commands)
+from cacheservice.frontends.resp import introspection, keyspace, scripts, session, transactions  # noqa: F401 (they register their commands)
 from cacheservice.frontends.resp.clients import Clients
 from cacheservice.frontends.resp.connection import Connection, Port
 from cacheservice.rpc.acceptor import Acceptor

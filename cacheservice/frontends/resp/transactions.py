@@ -11,6 +11,7 @@ from typing import Any, Final
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import reply_to, run_commands, versions_of
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, command, find_local
+from cacheservice.frontends.resp.scripts import with_source
 from cacheservice.limits import MAX_BATCH
 from cacheservice.resp.database import key_of
 from cacheservice.resp.protocol import (
@@ -23,6 +24,7 @@ from cacheservice.resp.protocol import (
     Status,
     encode,
 )
+from cacheservice.resp.scripting import SCRIPT_COMMANDS
 from cacheservice.resp.splitting import may_split
 from cacheservice.resp.table import lookup
 from cacheservice.resp.transaction import build
@@ -45,6 +47,19 @@ def multi(connection: Connection, _: list[bytes]) -> Reply:
 
 
 def _enqueue(connection: Connection, args: list[bytes]) -> Any:
+    is_script = args[0].lower() in SCRIPT_COMMANDS and len(args) > 2
+    return _enqueue_script(connection, args) if is_script else _enqueue_command(connection, args)
+
+
+async def _enqueue_script(connection: Connection, args: list[bytes]) -> Any:
+    try:
+        return _enqueue_command(connection, await with_source(connection, args))
+    except Exception:
+        connection.multi.has_failed = True
+        raise
+
+
+def _enqueue_command(connection: Connection, args: list[bytes]) -> Any:
     state, name = connection.multi, args[0].lower()
     try:
         found = find_local(args) or lookup(args)
@@ -90,7 +105,7 @@ def _leave(connection: Connection, name: str) -> None:
 
 
 def _has_keys(args: list[bytes]) -> bool:
-    return args[0].lower() not in LOCAL_NAMES
+    return args[0].lower() not in LOCAL_NAMES or args[0].lower() in SCRIPT_COMMANDS
 
 
 def _stages(commands: list[list[bytes]]) -> list[list[list[bytes]]]:

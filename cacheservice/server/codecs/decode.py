@@ -71,6 +71,7 @@ class Bounds:
     replication_factor: int
     """The replication factor in effect, which depends on the members of the ring."""
     max_collection_bytes: int = MAX_COLLECTION_BYTES
+    allows_scripts: bool = False
 
 
 def get(request: pb.GetRequest) -> Get:

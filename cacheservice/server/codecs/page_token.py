@@ -10,11 +10,21 @@ import re
 from cacheservice.errors import InvalidArgument
 
 _PROCESS_ID = f"{hash('mark of this process') & 0xFFFF_FFFF:08x}"
-_TOKEN = re.compile(rf"{_PROCESS_ID}-([0-9a-f]{{1,24}})")
+_TOKEN = re.compile(rf"(?:{_PROCESS_ID}|0)-([0-9a-f]{{1,24}})")
 
 
 def to_token(position: int | None) -> str:
     return "" if position is None else f"{_PROCESS_ID}-{position:x}"
+
+
+def unmarked(position: int) -> str:
+    """Returns a token that every process accepts, for a scan that detects restarts by other means."""
+    return f"0-{position:x}"
+
+
+def position_in(token: str) -> int:
+    """Returns the position in a token that another node has created."""
+    return int(token.partition("-")[2], 16)
 
 
 def from_token(token: str) -> int:

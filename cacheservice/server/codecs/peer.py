@@ -38,6 +38,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.resp.protocol import Error
+from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS
 from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections, decode
 from cacheservice.server.codecs.decode import Bounds
@@ -231,15 +232,17 @@ def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, b
         case "renew":
             return decode.renew(request.renew)
         case "transaction" if isinstance(request, peer_pb2.Operation):
-            return _transaction(request.transaction)
+            return _transaction(request.transaction, bounds)
         case _:
             raise InvalidArgument.of("operation", "present", "none")
 
 
-def _transaction(request: peer_pb2.Transaction) -> Transaction:
+def _transaction(request: peer_pb2.Transaction, bounds: Bounds) -> Transaction:
     commands = [list(command.arguments) or [b""] for command in request.commands]
     watched = {decode.key_(each.key): each.state for each in request.watched}
     try:
+        if not bounds.allows_scripts and any(args[0].lower() in SCRIPT_COMMANDS for args in commands):
+            raise Error(DISABLED)
         return build(commands, request.protocol_version, request.database, watched)
     except Error as error:
         raise InvalidArgument.of("commands", "valid on the key's primary", ascii(error.text)) from None

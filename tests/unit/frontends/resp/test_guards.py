@@ -54,9 +54,27 @@ async def guarded(
     tls.load_verify_locations(files.ca)
     rules.write_text(NODES + APPLICATIONS)
     async with redis_cluster(
-        1, access_file=rules, tls_client_auth="optional", max_connections=2, **settings_of(files)
+        1,
+        access_file=rules,
+        tls_client_auth="optional",
+        max_connections=2,
+        redis_scripts=True,
+        **settings_of(files),
     ) as cluster:
         yield cluster
+
+
+async def test_scripts_and_listings_have_the_callers_rights(
+    guarded: RedisCluster, tls: ssl.SSLContext
+) -> None:
+    pytest.importorskip("lupa")
+    redis = await guarded.connect(ssl=tls)
+    _, digest = await redis.pipeline("AUTH shop", ["SCRIPT", "LOAD", "return redis.call('incr', ARGV[1])"])
+    call = f"EVALSHA {digest.decode()} 1"
+    assert await redis.pipeline(f"{call} shop:a shop:a", "KEYS shop:*") == [1, [b"shop:a"]]
+    assert "declare" in await redis(f"{call} shop:{{a}} web:{{a}}")
+    refusals = await redis.pipeline(f"{call} web:a web:a", "KEYS *", "FLUSHDB", "FLUSHALL", "SCRIPT FLUSH")
+    assert {each.split()[0] for each in refusals} == {"NOPERM"}
 
 
 async def test_a_token_gives_its_rights_until_reset(guarded: RedisCluster, tls: ssl.SSLContext) -> None:

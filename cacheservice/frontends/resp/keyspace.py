@@ -1,0 +1,140 @@
+"""The commands on a whole database, built on the cluster's scans and prefix invalidations."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+from collections.abc import AsyncIterator
+
+from cacheservice.frontends.resp.connection import Connection
+from cacheservice.frontends.resp.registry import command
+from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.resp.database import name_of, prefix_of
+from cacheservice.resp.glob import Glob
+from cacheservice.resp.keys import TYPE_NAMES
+from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Error, Reply
+from cacheservice.resp.table import SYNTAX, integer, shown
+from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
+from cacheservice.server.gateway import Delete, FenceKind, resolve
+from cacheservice.v1.cache_pb2 import EntryInfo, ScanRequest, ScanResponse
+
+_ANY = Glob(b"*")
+
+
+@command("scan", -2, "`COUNT` is kept between 100 and 1,000. Starts over if the cluster changes.")
+async def scan(conn: Connection, args: list[bytes]) -> Reply:
+    if not re.fullmatch(rb"\d{1,20}", args[1]) or int(args[1]) >= 2**64:
+        raise Error("ERR invalid cursor")
+    options = {name.lower(): value for name, value in zip(args[2::2], args[3::2], strict=False)}
+    count = integer(options.pop(b"count", b"1"))
+    glob, kind = Glob(options.pop(b"match", b"*")), shown(options.pop(b"type", b"")).lower()
+    if options or len(args) % 2 or count < 1:
+        raise Error(SYNTAX)
+    page = await _page(conn, glob, int(args[1]), min(max(count, DEFAULT_PAGE_SIZE), MAX_PAGE_SIZE))
+    return [page.next_page_token or "0", _names(conn, page, glob, kind)]
+
+
+@command("keys", 2, "Not a snapshot. Fails if the reply would exceed `max_message_bytes`.")
+async def keys(conn: Connection, args: list[bytes]) -> Reply:
+    glob, limit = Glob(args[1]), int(conn.port.settings.max_message_bytes)
+    found: set[bytes] = set()
+    held = 0
+    try:
+        async for page in _pages(conn, glob):
+            names = set(_names(conn, page, glob)) - found
+            size = sum(map(len, names)) + len(names) * ARGUMENT_OVERHEAD
+            if held + size > limit:
+                raise Error(f"ERR the reply must be at most {limit} bytes (max_message_bytes); use SCAN")
+            found |= names
+            held += size
+            conn.budget.hold(size)
+            conn.regulate()
+    finally:
+        conn.budget.free(held)
+    return list(found)
+
+
+@command("dbsize", 1, "Scans all keys of the database.")
+async def dbsize(conn: Connection, _args: list[bytes]) -> Reply:
+    count, fingerprint = 0, 0
+    previous: set[bytes] = set()
+    async for page in _pages(conn, _ANY):
+        if page.ring_epoch != fingerprint:
+            count, fingerprint, previous = 0, page.ring_epoch, set()
+        names = set(_names(conn, page, _ANY))
+        count, previous = count + len(names - previous), names  # Adjacent pages may overlap.
+    return count
+
+
+@command("randomkey", 1, "Chooses among the first keys of a scan.")
+async def randomkey(conn: Connection, _args: list[bytes]) -> Reply:
+    async for page in _pages(conn, _ANY):
+        if names := _names(conn, page, _ANY):
+            return random.choice(names)
+    return None
+
+
+@command("flushall", -1, "Needs the right to invalidate. Concurrent writes may survive.")
+@command("flushdb", -1, "Needs the right to invalidate. Concurrent writes may survive.")
+async def flush(conn: Connection, args: list[bytes]) -> Reply:
+    if [arg.lower() for arg in args[1:]] not in ([], [b"sync"], [b"async"]):
+        raise Error(SYNTAX)
+    if args[0].lower() == b"flushall":
+        await _invalidate(conn, "")
+    elif conn.database:
+        await _invalidate(conn, prefix_of(conn.database))
+    else:
+        await _flush_default_database(conn)
+    return OK
+
+
+async def _flush_default_database(conn: Connection) -> None:
+    """Database 0 has no prefix, so this invalidates each key's shortest prefix that no other database has."""
+    shared = prefix_of(1)
+    async for page in _pages(conn, _ANY):
+        own = [entry.key for entry in page.entries if name_of(0, entry.key) is not None]
+        for prefix in {_shortest_prefix(key, shared) for key in own}:
+            if not shared.startswith(prefix):
+                await _invalidate(conn, prefix)
+                continue
+            [result] = await resolve(conn.gateway.execute(conn.caller, [Delete(prefix)], None))
+            if isinstance(result, Exception):
+                raise result
+
+
+def _shortest_prefix(key: str, other: str) -> str:
+    """Returns the shortest prefix of `key` that `other` does not have, or else the whole key."""
+    return next((key[:end] for end in range(1, len(key)) if not other.startswith(key[:end])), key)
+
+
+async def _invalidate(conn: Connection, prefix: str) -> None:
+    await resolve(conn.gateway.invalidate(conn.caller, FenceKind.PREFIX, prefix, None))
+
+
+async def _page(conn: Connection, glob: Glob, cursor: int, size: int) -> ScanResponse:
+    prefix = prefix_of(conn.database, glob.prefix).encode()[:MAX_KEY_BYTES].decode(errors="ignore")
+    return await resolve(
+        conn.gateway.scan(conn.caller, ScanRequest(prefix=prefix, page_size=size), None, cursor)
+    )
+
+
+async def _pages(conn: Connection, glob: Glob) -> AsyncIterator[ScanResponse]:
+    cursor = "0"
+    while cursor and not conn.is_closed:
+        page = await _page(conn, glob, int(cursor), MAX_PAGE_SIZE)
+        yield page
+        cursor = page.next_page_token
+        await asyncio.sleep(0)
+
+
+def _names(conn: Connection, page: ScanResponse, glob: Glob, kind: str = "") -> list[bytes]:
+    names = [name_of(conn.database, entry.key) for entry in page.entries if _is_listed(entry, kind)]
+    return [name for name in names if name is not None and glob.matches(name)]
+
+
+def _is_listed(entry: EntryInfo, kind: str) -> bool:
+    return not (entry.absent or entry.expired_seconds) and kind in (
+        "",
+        TYPE_NAMES[entry.collection or "value"],
+    )

@@ -1,0 +1,114 @@
+"""The script cache: turns EVALSHA into EVAL, so that the primary always gets the source.
+
+Each node keeps the scripts that it has seen. SCRIPT LOAD also stores the script in the cluster, because
+a connection pool behind a load balancer may send the next EVALSHA to another node.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha1
+from typing import Any
+
+from cacheservice.frontends.resp.connection import Connection
+from cacheservice.frontends.resp.execution import run_command
+from cacheservice.frontends.resp.registry import command
+from cacheservice.resp.database import DATABASES
+from cacheservice.resp.protocol import OK, Error, Reply
+from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of
+from cacheservice.resp.transaction import build
+from cacheservice.server.gateway import TransactionResult, resolve
+
+_SHARED = b"scripts"
+"""A hash of sources by digest, in the first database that clients cannot select."""
+_DIGEST_BYTES = 40
+
+
+@command("eval", -3, DIFFERENCES)
+@command("eval_ro", -3, DIFFERENCES)
+@command("evalsha", -3, DIFFERENCES)
+@command("evalsha_ro", -3, DIFFERENCES)
+async def eval_(conn: Connection, args: list[bytes]) -> Any:
+    return await run_command(conn, await with_source(conn, args))
+
+
+async def with_source(conn: Connection, args: list[bytes]) -> list[bytes]:
+    """Returns any of the EVAL commands as EVAL or EVAL_RO. Raises Error."""
+    _check_enabled(conn)
+    name = args[0].lower()
+    if b"sha" not in name:
+        _remember(conn, args[1])
+        return args
+    source = await _find(conn, args[1])
+    if source is None:
+        raise Error("NOSCRIPT No matching script. Please use EVAL.")
+    return [name.replace(b"sha", b""), source, *args[2:]]
+
+
+@command("script|load", 3, DIFFERENCES)
+async def load(conn: Connection, args: list[bytes]) -> Reply:
+    _check_enabled(conn)
+    check_syntax(args[2])
+    digest = _remember(conn, args[2])
+    store = [b"hset", _SHARED, digest, args[2]]
+    if (await _on_shared(conn, store)).startswith(b"-"):  # The hash has reached max_collection_bytes.
+        await _on_shared(conn, [b"del", _SHARED], store)
+    return digest
+
+
+@command("script|exists", -3)
+async def exists(conn: Connection, args: list[bytes]) -> Reply:
+    _check_enabled(conn)
+    return [int(await _find(conn, digest) is not None) for digest in args[2:]]
+
+
+@command("script|flush", -2, "Other nodes keep the scripts that they have run.")
+async def flush(conn: Connection, args: list[bytes]) -> Reply:
+    if [arg.lower() for arg in args[2:]] not in ([], [b"sync"], [b"async"]):
+        raise Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+    deletion = build([[b"del", _SHARED]], 2, DATABASES)
+    _last_reply(await resolve(conn.gateway.execute(conn.caller, [deletion], None)))
+    conn.port.scripts.clear()
+    return OK
+
+
+@command("script|kill", 2, "Always NOTBUSY, because scripts have a time limit.")
+def kill(_conn: Connection, _args: list[bytes]) -> Reply:
+    return Error("NOTBUSY No scripts in execution right now.")
+
+
+def _check_enabled(conn: Connection) -> None:
+    if not conn.port.settings.redis_scripts:
+        raise Error(DISABLED)
+
+
+def _digest(source: bytes) -> bytes:
+    return sha1(source).hexdigest().encode()
+
+
+def _remember(conn: Connection, source: bytes) -> bytes:
+    flags_of(source)
+    digest = _digest(source)
+    conn.port.scripts[digest] = source
+    return digest
+
+
+async def _find(conn: Connection, digest: bytes) -> bytes | None:
+    digest = digest.lower()
+    if digest not in conn.port.scripts and len(digest) == _DIGEST_BYTES:
+        header, _, rest = (await _on_shared(conn, [b"hget", _SHARED, digest])).partition(b"\r\n")
+        if header.startswith(b"$") and rest:
+            _remember(conn, rest[:-2])  # Under its true digest, in case somebody has overwritten the field.
+    source: bytes | None = conn.port.scripts.get(digest)
+    return source
+
+
+async def _on_shared(conn: Connection, *commands: list[bytes]) -> bytes:
+    return _last_reply(
+        await resolve(conn.gateway.execute_internal(conn.caller, build(list(commands), 2, DATABASES)))
+    )
+
+
+def _last_reply(results: list[Any]) -> bytes:
+    if not isinstance(results[0], TransactionResult):
+        raise results[0]
+    return results[0].response[-1]

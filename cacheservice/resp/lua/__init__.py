@@ -1,0 +1,1 @@
+"""The Lua interpreter, which runs in a child process of the node."""

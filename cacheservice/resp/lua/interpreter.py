@@ -1,0 +1,155 @@
+"""Runs Lua scripts in a child process, and waits for them.
+
+An instruction hook cannot interrupt Lua's C functions, and a script can catch the hook's error. The kernel's
+limits on a process have neither gap, and a crash of the interpreter does not take the node's entries with it.
+"""
+
+from __future__ import annotations
+
+import gc
+import marshal
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from cacheservice.resp.protocol import Error, Parser, ProtocolError
+
+CPU_SECONDS = 0.1
+"""CPU time of a script, and separately of its commands. A node that pauses for half a second is excluded."""
+FAST_SECONDS = 0.002
+"""CPU time of each script that does not count towards SLOW_SHARE."""
+SLOW_SHARE = 0.25
+"""Share of the time that slow scripts may take together, so that a pipeline of them cannot stall the node."""
+WAIT_SECONDS = 10.0
+"""Time after which a child that neither computes nor responds is replaced."""
+MAX_MESSAGE_BYTES = 16 << 20
+"""Maximum size of a script's result, and of each command that it calls."""
+
+Call = Callable[[list[bytes], int], Any]
+"""Executes a command, and returns its reply for a RESP version as bytes, floats, lists and dicts."""
+
+
+class Interpreter:
+    """A child process that starts with the first script, and again after a script has exceeded a limit."""
+
+    def __init__(self, timer: Callable[[], float] = time.monotonic) -> None:
+        self._lock = threading.Lock()  # Nodes in tests share a process.
+        self._child: _Child | None = None
+        self._timer = timer
+        self._repaid_at = 0.0
+        """The time at which past scripts will be within SLOW_SHARE."""
+
+    def run(
+        self, source: bytes, keys: list[bytes] | None, arguments: list[bytes], version: int, call: Call
+    ) -> bytes:
+        """Returns the result in RESP `version`; only compiles if `keys` is None. Raises Error."""
+        with self._lock, _without_collections():
+            if (self._repaid_at - self._timer()) * SLOW_SHARE > CPU_SECONDS:
+                raise Error("BUSY slow scripts have used up their share of the node's time; try again")
+            began, script_seconds = time.thread_time(), CPU_SECONDS
+            try:
+                outcome, text, nanoseconds = self._converse(
+                    (CPU_SECONDS, source, keys, arguments, version), call
+                )
+                script_seconds = int(nanoseconds) / 1e9
+            except BaseException:
+                self.close()
+                raise
+            finally:
+                excess = max(0.0, script_seconds + time.thread_time() - began - FAST_SECONDS)
+                self._repaid_at = max(self._repaid_at, self._timer()) + excess / SLOW_SHARE
+        if outcome != b"RETURN":
+            raise Error(text.decode("utf-8", "replace"))
+        return text
+
+    def close(self) -> None:
+        if self._child is not None:
+            self._child.close()
+            self._child = None
+
+    def _converse(self, request: Any, call: Call) -> list[bytes]:
+        """Executes the script's commands, and returns the child's last message."""
+        try:
+            if self._child is None or self._child.process.poll() is not None:
+                self.close()
+                self._child = _Child()
+                self._child.receive()
+            deadline = time.thread_time() + CPU_SECONDS
+            message = self._child.exchange(request)
+            while message[0] == b"CALL":
+                if time.thread_time() > deadline:
+                    raise _out_of_time()
+                message = self._child.exchange(call(message[2:], int(message[1])))
+            return message
+        except ProtocolError:
+            raise Error(f"ERR a script's result or command exceeds {MAX_MESSAGE_BYTES} bytes") from None
+        except OSError as error:
+            if self._child is not None and self._child.close() == -signal.SIGPROF:
+                raise _out_of_time() from None
+            raise Error(f"ERR the Lua interpreter failed: {error}") from None
+
+
+@contextmanager
+def _without_collections() -> Iterator[None]:
+    """Postpones Python's garbage collector, whose pause would count as the script's time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+def _out_of_time() -> Error:
+    return Error(f"ERR the script exceeded its {CPU_SECONDS * 1_000:.0f} ms of CPU time")
+
+
+class _Child:
+    def __init__(self) -> None:
+        lupa = find_spec("lupa")
+        if lupa is None or lupa.origin is None:
+            raise Error("ERR scripts need the package lupa: install cacheservice[lua] on every node")
+        environment = {"PYTHONPATH": str(Path(lupa.origin).parents[1])}  # The node's own may hold secrets.
+        environment |= {
+            name: os.environ[name] for name in os.environ.keys() & {"LD_LIBRARY_PATH", "PYTHONHOME"}
+        }
+        self._parser = Parser(MAX_MESSAGE_BYTES)
+        self._socket, other_end = socket.socketpair()
+        self._socket.settimeout(WAIT_SECONDS)
+        with other_end:
+            self.process = subprocess.Popen(
+                [sys.executable, "-PS", Path(__file__).with_name("worker.py")],
+                stdin=other_end.fileno(),
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                env=environment,
+                start_new_session=True,
+            )
+
+    def exchange(self, message: Any) -> list[bytes]:
+        self._socket.sendall(marshal.dumps(message, 2))  # Later versions share equal objects.
+        return self.receive()
+
+    def receive(self) -> list[bytes]:
+        while (message := self._parser.next_command()) is None:
+            data = self._socket.recv(65_536)
+            if not data:
+                raise ConnectionError("its process has ended, possibly for lack of memory")
+            self._parser.feed(data)
+        return message
+
+    def close(self) -> int:
+        """Ends the process, and returns its exit status."""
+        self.process.kill()
+        self._socket.close()
+        return self.process.wait()

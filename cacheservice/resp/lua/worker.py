@@ -1,0 +1,315 @@
+"""The child process that runs scripts. It imports nothing of this package, so that it starts quickly.
+
+Standard input is a socket to the node. The node sends `marshal` data. It does not trust this process, which
+therefore sends RESP arrays: CALL for each `redis.call`, and then RETURN or FAIL.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import marshal
+import math
+import operator
+import os
+import re
+import resource
+import signal
+import struct
+import sys
+import time
+from collections.abc import Callable, Iterator
+from functools import partial, reduce
+from typing import Any
+
+from lupa.lua51 import LuaMemoryError, LuaRuntime, lua_type
+
+MAX_LUA_BYTES = 32 << 20
+MAX_PROCESS_BYTES = 96 << 20
+MAX_DEPTH = 100
+"""Maximum nesting of the tables in a reply."""
+MAX_ERROR_BYTES = 4096
+
+
+class Worker:
+    def __init__(self) -> None:
+        self._input = sys.stdin.buffer
+        self._output = os.fdopen(0, "wb", closefd=False)
+        self._lua: Any = LuaRuntime(
+            encoding=None,
+            register_eval=False,
+            register_builtins=False,
+            unpack_returned_tuples=True,
+            attribute_filter=_no_attributes,
+            max_memory=MAX_LUA_BYTES,
+        )
+        libraries: dict[bytes, dict[bytes, Callable[..., Any]]] = {
+            b"redis": {b"sha1hex": lambda text: hashlib.sha1(_string(text)).hexdigest().encode()},
+            b"cjson": {b"encode": _to_json, b"decode": self._decode_json},
+            b"struct": {b"pack": _pack, b"unpack": _unpack, b"size": _size},
+            b"bit": {b"tohex": _to_hex} | {name: partial(_bitwise, each) for name, each in _BIT.items()},
+        }
+        guarded = {
+            library: {name: partial(_guarded, function) for name, function in functions.items()}
+            for library, functions in libraries.items()
+        }
+        with open(os.path.join(os.path.dirname(__file__), "sandbox.lua"), "rb") as file:
+            self._compile, self._run, self._null = self._lua.execute(
+                file.read(), self._to_lua(guarded), partial(_guarded, self._call)
+            )
+
+    def serve(self) -> None:
+        """Runs scripts until the node closes the socket, or SIGPROF ends the process at the time limit."""
+        message = [b"READY"]
+        while True:
+            seconds, *request = self._exchange(message)
+            began = time.thread_time_ns()
+            signal.setitimer(signal.ITIMER_PROF, seconds)
+            try:
+                outcome, text = self._evaluate(*request)
+            except (MemoryError, LuaMemoryError):
+                outcome, text = b"FAIL", b"ERR not enough memory"
+            message = [outcome, text, b"%d" % (time.thread_time_ns() - began)]
+
+    def _exchange(self, message: list[bytes]) -> Any:
+        try:
+            self._output.write(_aggregate(b"*", [_bulk(part) for part in message]))
+            self._output.flush()
+            return marshal.load(self._input)
+        except Exception:
+            os._exit(1)  # A script could catch an error, and leave half a message to the next script.
+
+    def _evaluate(
+        self, source: bytes, keys: list[bytes] | None, arguments: list[bytes], version: int
+    ) -> tuple[bytes, bytes]:
+        if problem := self._compile(source):
+            return b"FAIL", b"ERR Error compiling script (new function): " + problem[:MAX_ERROR_BYTES]
+        if keys is None:
+            return b"RETURN", b""
+        seed = int.from_bytes(os.urandom(4), signed=True)
+        succeeded, result, line = self._run(source, self._to_lua(keys), self._to_lua(arguments), seed)
+        if succeeded:
+            return b"RETURN", _to_resp(result, version, 0)
+        sha = hashlib.sha1(source).hexdigest().encode()
+        place = b", on @user_script:%d." % line if line else b""
+        return b"FAIL", b"%b script: %b%b" % (result[:MAX_ERROR_BYTES], sha, place)
+
+    def _call(self, version: int, *arguments: Any) -> Any:
+        if not all(type(each) in (bytes, int, float) for each in arguments):
+            return self._to_lua({b"err": b"ERR Command arguments must be strings or integers"})
+        command = [each if isinstance(each, bytes) else _shortest(each) for each in arguments]
+        return self._to_lua(self._exchange([b"CALL", b"%d" % version, *command]))
+
+    def _to_lua(self, value: Any) -> Any:
+        return self._lua.table_from(value, recursive=True) if isinstance(value, list | dict) else value
+
+    def _decode_json(self, text: Any) -> Any:
+        def convert(value: Any) -> Any:
+            if isinstance(value, str):
+                return value.encode("utf-8", "surrogateescape")
+            if isinstance(value, list):
+                return self._lua.table_from([convert(each) for each in value])
+            if isinstance(value, dict):
+                return self._lua.table_from({convert(key): convert(each) for key, each in value.items()})
+            return self._null if value is None else value
+
+        decoded = _string(text).decode("utf-8", "surrogateescape")
+        return convert(json.loads(decoded, parse_int=float, strict=False))
+
+
+def _no_attributes(*_: object) -> str:
+    raise AttributeError("scripts have no access to Python")
+
+
+def _guarded(function: Callable[..., Any], *arguments: Any) -> tuple[Any, ...]:
+    """Calls a function for Lua. Returns True and the results, or False and an error text."""
+    try:
+        result = function(*arguments)
+    except (TypeError, StopIteration):
+        return False, b"wrong number or type of arguments"
+    except (ValueError, OverflowError, RecursionError) as error:
+        return False, str(error).encode()
+    return (True, *result) if isinstance(result, tuple) else (True, result)
+
+
+def _string(value: Any) -> bytes:
+    return value if isinstance(value, bytes) else b"%.14g" % value
+
+
+def _shortest(number: float) -> bytes:
+    return b"%d" % number if abs(number) <= 2**62 and number == int(number) else repr(float(number)).encode()
+
+
+def _bulk(value: bytes) -> bytes:
+    return b"$%d\r\n%b\r\n" % (len(value), value)
+
+
+def _aggregate(marker: bytes, items: list[bytes]) -> bytes:
+    return b"".join([b"%b%d\r\n" % (marker, len(items)), *items])
+
+
+def _to_resp(value: Any, version: int, depth: int) -> bytes:
+    """Encodes a script's result by Redis's rules. Metatables are ignored."""
+    if isinstance(value, bytes):
+        return _bulk(value)
+    if isinstance(value, int | float) and value is not False:
+        return b":%d\r\n" % (value if abs(value) < 2**63 else -(2**63))
+    if lua_type(value) != "table":
+        return b"_\r\n" if version == 3 else b"$-1\r\n"
+    if depth == MAX_DEPTH:
+        return b"-ERR reached lua stack limit\r\n"
+    fields = {key: each for key, each in value.items() if type(key) in (bytes, int, float)}
+    for name, marker in ((b"err", b"-"), (b"ok", b"+")):
+        if isinstance(text := fields.get(name), bytes):
+            return marker + text.replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"
+    if type(fields.get(b"double")) in (int, float):
+        digits = _shortest(fields[b"double"])
+        return b",%b\r\n" % digits if version == 3 else _bulk(digits)
+    nested = partial(_to_resp, version=version, depth=depth + 1)
+    if lua_type(fields.get(b"map")) == "table":
+        pairs = list(fields[b"map"].items())
+        if version == 3:
+            return _aggregate(b"%", [nested(key) + nested(each) for key, each in pairs])
+        return _aggregate(b"*", [nested(each) for pair in pairs for each in pair])
+    if lua_type(fields.get(b"set")) == "table":
+        return _aggregate(b"~" if version == 3 else b"*", list(map(nested, fields[b"set"])))
+    items: list[bytes] = []
+    while len(items) + 1 in fields:
+        items.append(nested(fields[len(items) + 1]))
+    return _aggregate(b"*", items)
+
+
+def _to_json(value: Any) -> bytes:
+    """Encodes a value as Lua CJSON does with its default settings."""
+    if isinstance(value, bytes):
+        return json.dumps(value.decode("latin-1"), ensure_ascii=False).replace("/", "\\/").encode("latin-1")
+    if isinstance(value, bool):
+        return b"true" if value else b"false"
+    if isinstance(value, int | float):
+        if not math.isfinite(value):
+            raise ValueError("Cannot serialise number: must not be NaN or Inf")
+        return _string(value)
+    if lua_type(value) == "function":
+        raise ValueError("Cannot serialise function: type not supported")
+    if lua_type(value) != "table":
+        return b"null"
+    if not all(type(key) in (bytes, int, float) for key in value):
+        raise ValueError("Cannot serialise table: table key must be a number or string")
+    fields = dict(value.items())
+    if not fields or not all(isinstance(key, int) and key > 0 for key in fields):
+        return b"{%b}" % b",".join(_to_json(_string(key)) + b":" + _to_json(fields[key]) for key in fields)
+    if max(fields) > max(10, 2 * len(fields)):
+        raise ValueError("Cannot serialise table: excessively sparse array")
+    return b"[%b]" % b",".join(_to_json(fields.get(index + 1)) for index in range(max(fields)))
+
+
+_SIZES = {"b": 1, "B": 1, "h": 2, "H": 2, "i": 4, "I": 4, "l": 8, "L": 8, "T": 8}
+_SIZES |= {"f": 4, "d": 8, "c": 1, "s": 0, "x": 1}
+
+
+def _fields(layout: Any) -> Iterator[tuple[str, int, int]]:
+    """Parses a format of Ierusalimschy's `struct` library.
+
+    Yields each field's letter, its size in bytes, and its byte order: 1 for big-endian, otherwise -1.
+    """
+    order = -1
+    for option in re.findall(r"[iIc]\d+|\S", _string(layout).decode("latin-1")):
+        if option in "<>":
+            order = 1 if option == ">" else -1
+        elif option[0] in _SIZES:
+            yield option[0], int(option[1:] or _SIZES[option]), order
+        else:
+            raise ValueError(f"invalid format option '{option}'")
+
+
+def _size(layout: Any) -> float:
+    return float(sum(size for _, size, _ in _fields(layout)))
+
+
+def _pack(layout: Any, *arguments: Any) -> bytes:
+    values = iter(arguments)
+    packed = b""
+    for letter, size, order in _fields(layout):
+        if letter == "x":
+            packed += b"\0"
+        elif letter in "cs":
+            text = _string(next(values))
+            if len(text) < size:
+                raise ValueError("string too short")
+            packed += text + b"\0" if letter == "s" else text[: size or None]
+        elif letter in "fd":
+            packed += struct.pack(">" + letter, float(next(values)))[::order]
+        else:
+            packed += (int(float(next(values))) % 256**size).to_bytes(size)[::order]
+    return packed
+
+
+def _unpack(layout: Any, packed: Any, position: int = 1) -> tuple[Any, ...]:
+    data, start = _string(packed), position - 1
+    values: list[Any] = []
+    for letter, size, order in _fields(layout):
+        if letter == "s":
+            size = data.index(0, start) + 1 - start
+        elif letter == "c" and not size:
+            if not values:
+                raise ValueError("format 'c0' needs a previous size")
+            size = int(values.pop())
+        if not 0 <= start <= start + size <= len(data):
+            raise ValueError("data string too short")
+        field = data[start : start + size]
+        start += size
+        if letter in "cs":
+            values.append(field[:-1] if letter == "s" else field)
+        elif letter in "fd":
+            values += struct.unpack(">" + letter, field[::order])
+        elif letter != "x":
+            values.append(float(int.from_bytes(field[::order], signed=letter.islower())))
+    return (*values, start + 1)
+
+
+def _unsigned(number: Any) -> int:
+    return round(float(number)) % 2**32
+
+
+def _signed(number: int) -> int:
+    return (number + 2**31) % 2**32 - 2**31
+
+
+def _bitwise(operation: Callable[..., int], *numbers: Any) -> int:
+    return _signed(operation(*map(_unsigned, numbers)))
+
+
+def _to_hex(number: Any, digits: int = 8) -> bytes:
+    return ((b"%08X" if digits < 0 else b"%08x") % _unsigned(number))[max(0, 8 - abs(digits)) :]
+
+
+_BIT: dict[bytes, Callable[..., int]] = {
+    b"tobit": operator.pos,
+    b"bnot": operator.invert,
+    b"band": lambda *numbers: reduce(operator.and_, numbers),
+    b"bor": lambda *numbers: reduce(operator.or_, numbers),
+    b"bxor": lambda *numbers: reduce(operator.xor, numbers),
+    b"lshift": lambda number, bits: number << bits % 32,
+    b"rshift": lambda number, bits: number >> bits % 32,
+    b"arshift": lambda number, bits: _signed(number) >> bits % 32,
+    b"rol": lambda number, bits: number << bits % 32 | number >> -bits % 32,
+    b"ror": lambda number, bits: number >> bits % 32 | number << -bits % 32,
+    b"bswap": lambda number: int.from_bytes(number.to_bytes(4), "little"),
+}
+
+
+def main() -> None:
+    worker = Worker()
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)
+    signal.signal(
+        signal.SIGTERM, signal.SIG_IGN
+    )  # systemd signals all processes, while the node still serves.
+    for limit in (resource.RLIMIT_CORE, resource.RLIMIT_FSIZE, resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC):
+        resource.setrlimit(limit, (0, 0))
+    if sys.platform == "linux":
+        resource.setrlimit(resource.RLIMIT_DATA, (MAX_PROCESS_BYTES, MAX_PROCESS_BYTES))
+    worker.serve()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,59 @@
+from __future__ import annotations
+
+from itertools import cycle
+
+import pytest
+
+from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
+
+NAMES = {b"k%d" % number for number in range(500)}
+
+
+async def fill(redis: RedisClient, names: set[bytes]) -> None:
+    assert await redis(["MSET", *[part for name in names for part in (name, b"v")]]) == b"OK"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["deletions", "join", "leave"])
+async def test_a_scan_through_any_nodes_returns_every_key(event: str) -> None:
+    async with redis_cluster(3) as cluster:
+        clients = cycle([await cluster.connect("n2"), await cluster.connect("n3")])
+        await fill(next(clients), NAMES)
+        assert await next(clients)("DBSIZE") == len(NAMES)
+        cursor, found = await next(clients)("SCAN 0")
+        if event == "join":
+            await cluster.add("n0")
+        elif event == "leave":
+            await cluster.remove("n1")
+        while cursor != b"0":
+            assert int(cursor) < 2**53
+            cursor, page = await next(clients)(["SCAN", cursor])
+            found += page
+            if event == "deletions":
+                await (await cluster.connect())(["DEL", "none", *page])
+        assert set(found) == NAMES
+
+
+async def test_listings_filter_by_database_pattern_and_type(redis: RedisClient) -> None:
+    names = {b"", b"\xac\xed", "é".encode(), b"@db1:a", b"ab"}
+    await fill(redis, names)
+    await redis.pipeline("SADD as 1", "SELECT 1", "SET ax 1")
+    assert await redis.pipeline("KEYS *", "DBSIZE", "RANDOMKEY", "SELECT 0") == [[b"ax"], 1, b"ax", b"OK"]
+    assert set(await redis("KEYS *")) == names | {b"as"}
+    assert await redis(["KEYS", b"\xc3*"]) == ["é".encode()]
+    assert await redis("SCAN 0 MATCH a? COUNT 5000 TYPE string") == [b"0", [b"ab"]]
+    assert await redis.pipeline("SCAN x", "SCAN 0 COUNT 0") == ["ERR invalid cursor", "ERR syntax error"]
+
+
+@pytest.mark.parametrize(
+    ("database", "command", "left"),
+    [(0, "FLUSHDB", [0, 6, 6]), (1, "FLUSHDB", [6, 0, 6]), (1, "FLUSHALL", [0] * 3)],
+)
+async def test_a_flush_spares_other_databases(
+    redis: RedisClient, database: int, command: str, left: list[int]
+) -> None:
+    for number in (0, 1, 10):
+        await redis(f"SELECT {number}")
+        await fill(redis, {b"", b"a", b"@", b"@d", b"@do", b"@db1:a"})
+    assert await redis.pipeline(f"SELECT {database}", command) == [b"OK", b"OK"]
+    assert [(await redis.pipeline(f"SELECT {number}", "DBSIZE"))[1] for number in (0, 1, 10)] == left

@@ -1,0 +1,135 @@
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from itertools import count
+from typing import Any
+
+import pytest
+
+from cacheservice.resp import scripting
+from cacheservice.resp.lua import interpreter
+from cacheservice.resp.protocol import Error
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+
+pytest.importorskip("lupa")
+
+LONG_LOOP = "for i = 1, 1e8 do end"
+RESULTS: dict[str, Any] = {
+    "return {1, 2.9, 'a', true, false, {ok='b'}, nil, 3}": [1, 2, b"a", 1, None, b"b"],
+    "return {KEYS[1], ARGV[1], redis.call('get', 'k') == false}": [b"k", b"a", 1],
+    "redis.call('set', 'k', 2^53 - 1) return redis.call('getdel', 'k')": b"9007199254740991",
+    "redis.call('zadd', 'k', 0.1, 'm') return redis.call('zrange', 'k', 0, 0, 'withscores')": [b"m", b"0.1"],
+    "redis.setresp(3) return redis.call('zscore', 'k', 'm').double * 10": 1,
+    "return redis.pcall('get', 'k').err:sub(1, 9)": b"WRONGTYPE",
+    "return {pcall(redis.call, 'nothing')}": [None, b"ERR Unknown command called from script"],
+    "return redis.error_reply('MY error')": "MY error",
+    "return {map={a={set={b=true}}}}": [b"a", [b"b"]],
+    "#!lua\nreturn #redis.call('time')": 2,
+    "return redis.sha1hex('')": b"da39a3ee5e6b4b0d3255bfef95601890afd80709",
+    "return {struct.unpack('dLc0', struct.pack('dLc0', 7, 2, 'ab'))}": [7, b"ab", 19],
+    "return struct.pack('>hs<I3', -2, 'a', 1)": b"\xff\xfea\0\1\0\0",
+    """return cjson.encode(cjson.decode('{"é/":[1.5,null,true,[]]}'))""": (
+        r'{"é\/":[1.5,null,true,{}]}'.encode()
+    ),
+    "return {bit.bor(1, 2, 4), bit.lshift(1, 31), bit.arshift(-8, 1), bit.tohex(255, -2)}": [
+        7,
+        -(2**31),
+        -4,
+        b"FF",
+    ],
+}
+FAILURES = {
+    "error('no')": "ERR user_script:1: no script: ",
+    "redis.call('lpop', 'k')": ", on @user_script:1.",
+    "redis.call('get', '{k}other')": "declare",
+    "redis.call('eval', 'return 1', 0)": "not allowed from script",
+    "redis.call('get', {})": "must be strings or integers",
+    "x = 1": "Attempt to modify a readonly table",
+    "(": "ERR Error compiling script",
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _never_busy() -> Iterator[None]:
+    with (
+        closing(interpreter.Interpreter(count(step=60).__next__)) as own,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setattr(scripting, "INTERPRETER", own)
+        patch.setattr(interpreter, "CPU_SECONDS", 10.0)
+        yield
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[RedisCluster]:
+    async with redis_cluster(redis_scripts=True) as running:
+        yield running
+
+
+async def test_conversions_and_libraries(redis: RedisClient) -> None:
+    assert {script: await redis(["EVAL", script, "1", "k", "a"]) for script in RESULTS} == RESULTS
+
+
+async def test_a_script_that_fails_writes_nothing(redis: RedisClient) -> None:
+    for script, error in FAILURES.items():
+        assert error in await redis(["EVAL", f"redis.call('set', 'k', 1); {script}", "1", "k"])
+        assert await redis("GET k") is None
+    assert "read-only" in await redis(["EVAL_RO", "redis.call('del', 'k')", "1", "k"])
+    assert "CROSSSLOT" in await redis(["EVAL", "return 1", "2", "a", "b"])
+
+
+async def test_a_script_sees_neither_the_host_nor_earlier_scripts(redis: RedisClient) -> None:
+    for name in ("python", "io", "debug", "package", "require", "load", "loadstring", "dofile", "getfenv"):
+        assert "nonexistent global" in await redis(["EVAL", f"return {name}", "0"])
+    assert "bytecode is not allowed" in await redis(["EVAL", "\x1b", "0"])
+    assert await redis(["EVAL", "return type(cjson.encode) .. type(os.exit)", "0"]) == b"functionnil"
+    script = """
+        local seen = rawget(_G, 'mark') or string.mark or redis.mark or getmetatable('') or getmetatable(_G)
+        rawset(_G, 'mark', 1) string.mark = 1 redis.mark = 1
+        return seen"""
+    assert await redis.pipeline(["EVAL", script, "0"], ["EVAL", script, "0"]) == [None, None]
+
+
+@pytest.mark.slow
+async def test_limits_end_only_the_script(redis: RedisClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "not enough memory" in await redis(["EVAL", "return #('x'):rep(1e4):rep(4e3)", "0"])
+    with monkeypatch.context() as patch:
+        patch.setattr(interpreter, "CPU_SECONDS", 0.01)
+        for work in (LONG_LOOP, "for i = 1, 1e4 do redis.pcall('get', 'k') end"):
+            script = f"redis.call('set', 'k', 1) pcall(function() {work} end)"
+            assert await redis(["EVAL", script, "1", "k"]) == "ERR the script exceeded its 10 ms of CPU time"
+    assert await redis(["EVAL", "return redis.call('exists', 'k')", "1", "k"]) == 0
+
+
+@pytest.mark.slow
+def test_slow_scripts_get_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(interpreter, "CPU_SECONDS", 0.01)
+    monkeypatch.setattr(interpreter, "FAST_SECONDS", -0.001)
+    now = 0.0
+    with closing(interpreter.Interpreter(lambda: now)) as lua:
+        for pause, error in ((0, "CPU time"), (0, "BUSY"), (60, "CPU time")):
+            now += pause
+            with pytest.raises(Error, match=error):
+                lua.run(LONG_LOOP.encode(), [], [], 2, lambda *_: None)
+
+
+async def test_a_loaded_script_runs_at_any_node_and_in_multi() -> None:
+    async with redis_cluster(2, redis_scripts=True) as cluster:
+        first, second = await cluster.connect("n1"), await cluster.connect("n2")
+        digest = (await first(["SCRIPT", "LOAD", "return redis.call('incr', KEYS[1])"])).decode()
+        call = f"EVALSHA {digest} 1 k"
+        assert (await second.pipeline("MULTI", call, "INCR k", "EXEC"))[-1] == [1, 2]
+        assert await first.pipeline(call, "KEYS *", f"SCRIPT EXISTS {digest} 0") == [3, [b"k"], [1, 0]]
+        assert await first("SCRIPT FLUSH") == b"OK"
+        assert (await first(call)).startswith("NOSCRIPT")
+
+
+async def test_a_node_without_the_setting_runs_no_script() -> None:
+    async with redis_cluster() as cluster:
+        await cluster.add("n2", redis_scripts=True)
+        without, other = await cluster.connect("n1"), await cluster.connect("n2")
+        assert await without("EVAL return 0") == scripting.DISABLED
+        assert "EXECABORT" in (await without.pipeline("MULTI", "EVAL return 0", "EXEC"))[-1]
+        replies = await other.pipeline(*[f"EVAL return 1 k{number}" for number in range(10)])
+        assert any("redis_scripts" in str(reply) for reply in replies)
