@@ -14,7 +14,7 @@ BENCHMARKS = {
     "cluster": "abuse failover full_pods goodput handoff membership proxies strict telemetry transports"
     " workers",
     "persistence": "formats imports snapshots",
-    "demos": "feed feed_cluster restart savings stampede",
+    "demos": "django_stampede feed feed_cluster restart savings stampede",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
 MODULES = {

@@ -512,7 +512,7 @@ class NodeServer:
         self._bounds.replication_factor = view.ring.replication_factor
         self._transport.route_by(view.ring.epoch)
         self._node.set_view(view)
-        self._pubsub.topics.ring_changed()
+        self._pubsub.ring_changed()
         ring = {member.node_id for member in view.ring.members} - {self._settings.node_id}
         self._watches.follow({name: address for name, address in addresses.items() if name in ring})
         self._cluster.changed()

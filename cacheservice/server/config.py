@@ -131,6 +131,9 @@ class LoadSettings(BaseModel):
     max_loads_per_second: Annotated[float, Field(ge=0, le=1_000_000, allow_inf_nan=False)] = 0
     """Maximum number of loads that may start per second, in the whole cluster. Further loads wait; 0 for no
     limit."""
+    redis_load_wait_seconds: Annotated[float, Field(ge=0, le=60, allow_inf_nan=False)] = 0
+    """Stampede protection for Redis clients: how long a GET that misses waits for the SET of the caller that
+    missed first. 0.5 suits most programs; 0 disables this. It turns early_refresh off."""
 
     @model_validator(mode="before")
     @classmethod

@@ -8,21 +8,25 @@ also exports the types in the gateway's signatures, so that a front end imports 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter
+from contextlib import AbstractContextManager
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 
 from cacheservice.errors import NotReady
-from cacheservice.node.budgets import UNRESTRICTED
+from cacheservice.node.budgets import UNRESTRICTED, BudgetedTable, Budgets, text_bytes
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
 from cacheservice.node.operations import (
+    TO_LOAD,
     Delete,
     Get,
     GetOutcome,
     GetResult,
     Operation,
+    Release,
     RenewResult,
     Result,
     Set,
@@ -38,13 +42,15 @@ from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import MAX_CACHED, Access, Caller
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import topics as topic_codec
-from cacheservice.server.pubsub import PubSub
+from cacheservice.server.pubsub import PubSub, TopicListener
 from cacheservice.server.scan import ClusterScan
 from cacheservice.server.watch import Watches
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse, WatchRequest, WatchResponse
 from cacheservice.v1.topics_pb2 import SubscribeRequest, SubscribeResponse
 
 __all__ = [
+    "TO_LOAD",
+    "BudgetedTable",
     "Caller",
     "Deferred",
     "Delete",
@@ -57,6 +63,7 @@ __all__ = [
     "MaybeDeferred",
     "Operation",
     "Reads",
+    "Release",
     "RenewResult",
     "Result",
     "Row",
@@ -65,6 +72,7 @@ __all__ = [
     "TransactionResult",
     "Writes",
     "resolve",
+    "text_bytes",
     "then",
 ]
 
@@ -107,6 +115,10 @@ class Gateway:
         self.default_timeout_ms = default_timeout_ms
         self.max_collection_bytes: int = node.shard.max_collection_bytes
         self.max_message_bytes: int = node.shard.max_response_bytes
+        self.any_load_wait: bool = node.shard.namespaces.any_load_wait
+        """Whether `load_wait_ms` is above 0 for any key."""
+        self.budgets: Budgets = node.shard.budgets
+        """The memory that callers share. A front end adds a budget for each of its own tables."""
         self.compresses: bool = node.shard.compression.is_on
         """Whether any namespace stores its values compressed."""
 
@@ -147,6 +159,16 @@ class Gateway:
     def may_read(self, caller: Caller, prefix: str) -> bool:
         """Whether the caller may read all keys that start with `prefix`."""
         return not self._has_rules or bool(self._access.principal(caller).read.allows(prefix))
+
+    def load_wait_ms(self, caller: Caller, key: str) -> int:
+        """Returns how long a plain read of a missing key waits for another caller's load.
+
+        Returns 0 if the namespace has no such protection, or the caller may not take leases.
+        """
+        wait_ms = self._node.shard.namespaces.of(key).load_wait_ms
+        if wait_ms and self._has_rules and not self._access.principal(caller).write.allows(key):
+            return 0
+        return wait_ms
 
     def any_strict(self, rows: list[Row]) -> bool:
         """Whether a row is in a strict namespace, where even an unconditional write needs its request id."""
@@ -277,6 +299,28 @@ class Gateway:
             return send(message)
 
         return self._pubsub.serve(topic, seen, send_if_allowed, self._account(caller))
+
+    def listening(
+        self, caller: Caller, topic: str, glob: bytes | None, listener: TopicListener
+    ) -> AbstractContextManager[None]:
+        """Passes a topic's messages to the listener while the context is active, until the first gap.
+
+        With `glob`, subscribes to all matching topics that begin with `topic`, on all nodes. Raises
+        PermissionDenied and Overloaded.
+        """
+        self._admission.check_open()
+        self._access.require(caller, "read", topic)
+        authorize = partial(self._access.require, caller, "read", topic, 0)
+        return self._pubsub.listening(topic, glob, listener, authorize, self._account(caller))
+
+    def count_subscribers(self, caller: Caller, prefix: str) -> MaybeDeferred[tuple[Counter[str], set[bytes]]]:
+        """Returns the cluster's number of subscribers by topic, and its subscribed globs, within a prefix.
+
+        Raises PermissionDenied, and Unavailable if a node does not respond.
+        """
+        timeout = self._admit(caller, None)
+        self._access.require(caller, "read", prefix)
+        return self._in_flight(caller, self._coordinator.spawn(self._pubsub.count_subscribers(prefix, timeout)))
 
     def watch(
         self, caller: Caller, request: WatchRequest, send: Callable[[WatchResponse], Awaitable[None]]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 
@@ -26,14 +26,37 @@ class MessagePosition(NamedTuple):
 NO_POSITION: Final = MessagePosition(0, 0)
 
 
+class TopicPattern(NamedTuple):
+    """The messages that one node publishes to all matching topics. The node numbers them like a topic's."""
+
+    node_id: str
+    prefix: str
+    """Text with which the topics must begin."""
+    glob: bytes
+
+
+Source: TypeAlias = str | TopicPattern
+"""The target of a subscription: a topic or a pattern."""
+
+
+def prefix_of(source: Source) -> str:
+    return source if isinstance(source, str) else source.prefix
+
+
+def source_bytes(source: Source) -> int:
+    return text_bytes(source) if isinstance(source, str) else text_bytes(source.prefix) + len(source.glob)
+
+
 class Delivery(NamedTuple):
     """An item for a subscriber: a message (`value`), a gap (`lost`), or with neither a heartbeat."""
 
-    topic: str
+    topic: Source
     position: MessagePosition
     value: bytes | None = None
     lost: int | None = None
     """How many messages were lost before this; 0 if their number is not known."""
+    matched: str = ""
+    """The topic of a message that is delivered for a pattern."""
 
 
 def lost_since(last: MessagePosition, now: MessagePosition) -> int | None:
@@ -70,7 +93,7 @@ class DeliveryQueue:
         self._memory = memory
         self._waiting: deque[Delivery] = deque()
         self._size = 0
-        self._lost: dict[str, Delivery] = {}
+        self._lost: dict[Source, Delivery] = {}
         """By topic, the gap that replaces its dropped deliveries. Gaps are delivered first."""
 
     def add(self, delivery: Delivery) -> None:
@@ -136,7 +159,7 @@ class SessionQueue:
         if not self._queues:
             # Only now can a topic move to another account without overtaking its own messages.
             self._accounts = self._memory.budgets.accounts
-        account = self._accounts.of(delivery.topic)
+        account = self._accounts.of(prefix_of(delivery.topic))
         queue = self._queues.get(account)
         if queue is None:
             queue = self._queues[account] = DeliveryQueue(self._on_ready, self._memory, account)
@@ -159,6 +182,5 @@ class SessionQueue:
 
 
 def _size(delivery: Delivery) -> int:
-    return (
-        MESSAGE_OVERHEAD + text_bytes(delivery.topic) + (0 if delivery.value is None else len(delivery.value))
-    )
+    names = source_bytes(delivery.topic) + text_bytes(delivery.matched)
+    return MESSAGE_OVERHEAD + names + (0 if delivery.value is None else len(delivery.value))

@@ -18,6 +18,8 @@ from cacheservice.node.pubsub.backlog import (
     DeliveryMemory,
     MessagePosition,
     SessionQueue,
+    Source,
+    TopicPattern,
     lost_since,
 )
 from cacheservice.node.pubsub.transport import Interest, TopicTransport
@@ -33,6 +35,8 @@ DELIVERY_MS = 5_000
 RETRY_SECONDS = 0.25
 
 Deliver = Callable[[int, Sequence[Delivery]], bool]
+CompileGlob = Callable[[bytes], Callable[[str], bool]]
+"""Returns the function that tells whether a topic matches a glob."""
 Spawn = Callable[[Coroutine[Any, Any, None]], object]
 
 
@@ -42,7 +46,7 @@ class Session:
     def __init__(self, node_id: str, number: int, memory: DeliveryMemory, now: int) -> None:
         self.node_id = node_id
         self.number = number
-        self.interests: dict[str, Interest] = {}
+        self.interests: dict[Source, Interest] = {}
         self.renewed_at = now
         self.is_open = True
         self.has_deliveries = asyncio.Event()
@@ -63,6 +67,16 @@ class Numbering:
     def position(self) -> MessagePosition:
         return MessagePosition(self.epoch, self.sequence)
 
+    def send(self, source: Source, value: bytes, matched: str = "") -> int:
+        """Numbers a message and queues it for all sessions. Returns the number of their subscribers."""
+        self.sequence += 1
+        delivery = Delivery(source, self.position, value, None, matched)
+        subscribers = 0
+        for session in self.sessions:
+            session.queue.add(delivery)
+            subscribers += session.interests[source].subscribers
+        return subscribers
+
 
 class TopicPrimary:
     """Assigns sequence numbers to published messages, and sends them to the subscribed nodes.
@@ -81,6 +95,7 @@ class TopicPrimary:
         min_members: int,
         deliver_here: Deliver,
         spawn: Spawn,
+        compile_glob: CompileGlob,
     ) -> None:
         """`deliver_here` delivers to this node's own subscribers; `spawn` starts a background task."""
         self._peers = peers
@@ -92,6 +107,9 @@ class TopicPrimary:
         self._deliver_here = deliver_here
         self._topics: dict[str, Numbering] = {}
         """Sequence state by topic, the least recently used first."""
+        self._compile_glob = compile_glob
+        self._patterns: dict[TopicPattern, tuple[Numbering, Callable[[str], bool]]] = {}
+        """Sequence state and compiled glob of each pattern with subscribers."""
         self._sessions: dict[str, Session] = {}
         self._unreported: dict[str, None] = {}
         """Topics with messages of which their primary does not know yet."""
@@ -121,14 +139,11 @@ class TopicPrimary:
             )
         if not self._owns(topic):
             raise WrongOwner(f"this node does not own the topic {format_key(topic)}")
-        numbering = self._numbering(topic)
-        numbering.sequence += 1
         self.published += 1
-        delivery = Delivery(topic, numbering.position, value)
-        subscribers = 0
-        for session in numbering.sessions:
-            session.queue.add(delivery)
-            subscribers += session.interests[topic].subscribers
+        subscribers = self._numbering(topic).send(topic, value)
+        for pattern, (numbering, matches) in self._patterns.items():
+            if topic.startswith(pattern.prefix) and matches(topic):
+                subscribers += numbering.send(pattern, value, topic)
         self._mark_unreported(topic)
         return subscribers
 
@@ -154,7 +169,7 @@ class TopicPrimary:
             topic = interest.topic
             if not interest.subscribers:
                 self._remove_interest(session, topic)
-            elif not self._owns(topic):
+            elif isinstance(topic, str) and not self._owns(topic):
                 self._remove_interest(session, topic)
                 refused.append(topic)
             else:
@@ -188,13 +203,20 @@ class TopicPrimary:
         for topic in self._topics:
             self._mark_unreported(topic)
 
-    def _owns(self, topic: str) -> bool:
-        return self._peers.node_id in self._peers.view.owners(topic)
+    def _owns(self, topic: Source) -> bool:
+        return not isinstance(topic, str) or self._peers.node_id in self._peers.view.owners(topic)
 
-    def _numbering(self, topic: str) -> Numbering:
+    def _new_numbering(self) -> Numbering:
+        return Numbering(self._random.getrandbits(63) | 1)
+
+    def _numbering(self, topic: Source) -> Numbering:
+        if not isinstance(topic, str):
+            if topic not in self._patterns:
+                self._patterns[topic] = self._new_numbering(), self._compile_glob(topic.glob)
+            return self._patterns[topic][0]
         numbering = self._topics.pop(topic, None)
         if numbering is None:
-            numbering = Numbering(self._random.getrandbits(63) | 1)
+            numbering = self._new_numbering()
             if len(self._topics) >= MAX_TOPICS:
                 self._forget_oldest()
         self._topics[topic] = numbering
@@ -219,9 +241,13 @@ class TopicPrimary:
         now = numbering.position
         session.queue.add(Delivery(topic, now, None, lost_since(interest.position, now)))
 
-    def _remove_interest(self, session: Session, topic: str) -> None:
-        if session.interests.pop(topic, None) is not None:
-            del self._topics[topic].sessions[session]
+    def _remove_interest(self, session: Session, topic: Source) -> None:
+        if session.interests.pop(topic, None) is None:
+            return
+        numbering = self._topics[topic] if isinstance(topic, str) else self._patterns[topic][0]
+        del numbering.sessions[session]
+        if not (numbering.sessions or isinstance(topic, str)):
+            del self._patterns[topic]
 
     def _end(self, session: Session) -> None:
         session.is_open = False

@@ -17,7 +17,9 @@ from cacheservice.node.pubsub.backlog import (
     DeliveryMemory,
     DeliveryQueue,
     MessagePosition,
+    Source,
     lost_since,
+    prefix_of,
 )
 from cacheservice.node.pubsub.transport import Interest
 
@@ -35,7 +37,7 @@ class Subscriber:
     position in `seen`, and otherwise a heartbeat.
     """
 
-    def __init__(self, topic: str, seen: Sequence[MessagePosition], queue: DeliveryQueue) -> None:
+    def __init__(self, topic: Source, seen: Sequence[MessagePosition], queue: DeliveryQueue) -> None:
         """`seen` has the last message that the caller knows of each epoch, the latest epoch last."""
         self.topic = topic
         self.queue = queue
@@ -66,7 +68,7 @@ class Subscriber:
 class Feed:
     """A topic with subscribers on this node."""
 
-    def __init__(self, topic: str) -> None:
+    def __init__(self, topic: Source) -> None:
         self.topic = topic
         self.subscribers: dict[Subscriber, None] = {}
         self.link: Link | None = None
@@ -84,14 +86,14 @@ class Link:
     def __init__(self, owner: str, session: int) -> None:
         self.owner = owner
         self.session = session
-        self.feeds: dict[str, Feed] = {}
-        self.changed: dict[str, None] = {}
+        self.feeds: dict[Source, Feed] = {}
+        self.changed: dict[Source, None] = {}
         """Topics whose subscription changes have not been sent to the owner yet."""
         self.has_changed = asyncio.Event()
         self.is_up = False
         """Whether the owner responded to the last request."""
 
-    def change(self, topic: str) -> None:
+    def change(self, topic: Source) -> None:
         self.changed[topic] = None
         self.has_changed.set()
 
@@ -115,7 +117,7 @@ class Subscriptions:
         self._subscribe = subscribe
         self._spawn = spawn
         self._last_session = first_session
-        self._feeds: dict[str, Feed] = {}
+        self._feeds: dict[Source, Feed] = {}
         self._links: dict[str, Link] = {}
         self._failed_over: dict[Feed, None] = {}
         """Topics that are not subscribed at their primary."""
@@ -132,7 +134,7 @@ class Subscriptions:
 
     def add(
         self,
-        topic: str,
+        topic: Source,
         seen: Sequence[MessagePosition],
         on_ready: Callable[[], object],
         account: str = UNRESTRICTED,
@@ -184,9 +186,20 @@ class Subscriptions:
         for feed in self._feeds.values():
             self._route(feed)
 
+    def interests(self, prefix: str) -> list[Interest]:
+        """Returns the topics and patterns with this prefix that have subscribers on this node."""
+        return [
+            Interest(topic, len(feed.subscribers), False, NO_POSITION)
+            for topic, feed in self._feeds.items()
+            if prefix_of(topic).startswith(prefix)
+        ]
+
+    def _owners(self, topic: Source) -> Sequence[str]:
+        return self._peers.view.owners(topic) if isinstance(topic, str) else (topic.node_id,)
+
     def _route(self, feed: Feed) -> None:
         """Moves the topic's subscription to its first reachable owner."""
-        owners = self._peers.view.owners(feed.topic)
+        owners = self._owners(feed.topic)
         if not owners:
             return
         owner = owners[0]
@@ -198,7 +211,7 @@ class Subscriptions:
         return node_id not in self._peers.unreachable
 
     def _move(self, feed: Feed, owner: str) -> None:
-        if self._peers.view.owners(feed.topic)[0] == owner:
+        if self._owners(feed.topic)[0] == owner:
             self._failed_over.pop(feed, None)
         else:
             self._failed_over[feed] = None
@@ -258,7 +271,7 @@ class Subscriptions:
         if self._links.get(link.owner) is link:
             del self._links[link.owner]
 
-    def _interests(self, link: Link, topics: Collection[str]) -> Iterator[Interest]:
+    def _interests(self, link: Link, topics: Collection[Source]) -> Iterator[Interest]:
         for topic in topics:
             feed = link.feeds.get(topic)
             if feed is None:
@@ -271,7 +284,7 @@ class Subscriptions:
         """Moves the topics of an owner that does not respond to the next one."""
         for feed in list(link.feeds.values()):
             feed.is_live = False
-            owners = self._peers.view.owners(feed.topic)
+            owners = self._owners(feed.topic)
             other = next((o for o in owners if o != link.owner and self._is_reachable(o)), None)
             if other is not None:
                 self._move(feed, other)
@@ -299,13 +312,13 @@ class Subscriptions:
             await asyncio.sleep(RENEW_MS / 1_000)
             by_primary: dict[str, list[Feed]] = {}
             for feed in self._failed_over:
-                for owner in self._peers.view.owners(feed.topic)[:1]:
+                for owner in self._owners(feed.topic)[:1]:
                     by_primary.setdefault(owner, []).append(feed)
             for owner, feeds in by_primary.items():
                 if not await self._probe(owner):
                     continue
                 for feed in feeds:
-                    if feed in self._failed_over and owner in self._peers.view.owners(feed.topic):
+                    if feed in self._failed_over and owner in self._owners(feed.topic):
                         self._move(feed, owner)
 
     async def _probe(self, owner: str) -> bool:

@@ -10,11 +10,11 @@ from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, OutcomeUnknown, WrongOwner, format_key
-from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
+from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.pubsub.backlog import DeliveryMemory, MessagePosition
-from cacheservice.node.pubsub.primary import TopicPrimary
+from cacheservice.node.pubsub.backlog import DeliveryMemory, MessagePosition, Source, source_bytes
+from cacheservice.node.pubsub.primary import CompileGlob, TopicPrimary
 from cacheservice.node.pubsub.subscriptions import Subscriber, Subscriptions
 from cacheservice.node.pubsub.transport import Interest, TopicTransport
 
@@ -47,7 +47,9 @@ class Topics:
         min_members: int = 1,
         forward_timeout_ms: int = 1_000,
         budgets: Budgets | None = None,
+        compile_glob: CompileGlob = lambda _: bool,
     ) -> None:
+        """Without `compile_glob`, a pattern matches all topics with its prefix."""
         self._peers = peers
         self._transport = transport
         self._clock = clock
@@ -61,7 +63,7 @@ class Topics:
             peers, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
         )
         self.primary = TopicPrimary(
-            peers, transport, clock, random, memory, min_members, self.subscriptions.deliver, self._spawn
+            peers, transport, clock, random, memory, min_members, self.subscriptions.deliver, self._spawn, compile_glob
         )
 
     async def run(self) -> None:
@@ -114,7 +116,7 @@ class Topics:
     @contextmanager
     def subscribed(
         self,
-        topic: str,
+        topic: Source,
         seen: Sequence[MessagePosition],
         on_ready: Callable[[], object],
         account: str = UNRESTRICTED,
@@ -123,7 +125,7 @@ class Topics:
 
         Raises Overloaded if the account has no room for it.
         """
-        request_bytes = 3 * text_bytes(topic) + POSITION_BYTES * len(seen)
+        request_bytes = 3 * source_bytes(topic) + POSITION_BYTES * len(seen)
         with self._subscribers.taken(
             account, max(SUBSCRIBER_BYTES, SUBSCRIBER_BYTES * 7 // 8 + request_bytes)
         ):

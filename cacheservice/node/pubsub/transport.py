@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
+from cacheservice.node.pubsub.backlog import Delivery, MessagePosition, Source
 
 
 class Interest(NamedTuple):
     """One node's subscription to a topic, as sent to the topic's owner."""
 
-    topic: str
+    topic: Source
     subscribers: int
     """Number of subscribers on the node; 0 unsubscribes."""
     begins: bool

@@ -158,6 +158,12 @@ class Leases:
         """Whether any token may still store a value, even one that has expired."""
         return key in self._held
 
+    def age_ms(self, key: str, lease_ms: int) -> int:
+        """Returns the time since the key's lease of `lease_ms` was granted or renewed; 0 if none is valid."""
+        held = self._held.get(key)
+        left_ms = 0 if held is None else held.until - self._clock.now_ms()
+        return max(1, lease_ms - left_ms) if left_ms > 0 else 0
+
     def is_held_with(self, key: str, token: bytes) -> bool:
         """Whether a value loaded with this token may be stored: the key was not written or removed since."""
         held = self._held.get(key)

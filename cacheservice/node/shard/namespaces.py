@@ -54,6 +54,8 @@ class NamespacePolicy:
     """Time for which a value is not loaded again after its load has failed twice in a row."""
     max_loads_per_second: float = 0
     """Maximum number of values that callers may begin to load in a second, on all nodes together."""
+    load_wait_ms: int = 0
+    """Time for which a caller that knows nothing of leases waits for another caller's load."""
     journal: JournalMode = JournalMode.NONE
     is_compressed: bool = False
     """Whether values are compressed with a dictionary if that saves enough."""
@@ -99,6 +101,11 @@ class Namespaces:
     def any_strict(self) -> bool:
         """Whether any namespace has strict consistency."""
         return self.default.is_strict or any(policy.is_strict for policy in self.by_name.values())
+
+    @property
+    def any_load_wait(self) -> bool:
+        """Whether any namespace takes leases for callers that know nothing of them."""
+        return any(policy.load_wait_ms for policy in (self.default, *self.by_name.values()))
 
     @property
     def any_compressed(self) -> bool:

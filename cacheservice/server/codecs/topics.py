@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition
+from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition, Source, TopicPattern
 from cacheservice.node.pubsub.transport import Interest
 from cacheservice.server.codecs.decode import key_
 from cacheservice.v1 import peer_pb2
@@ -53,8 +53,8 @@ def deliveries_to_proto(session: int, deliveries: Iterable[Delivery]) -> peer_pb
     return peer_pb2.TopicDeliveries(
         session=session,
         deliveries=[
-            peer_pb2.TopicDelivery(topic=topic, position=_position(at), value=value, lost=lost)
-            for topic, at, value, lost in deliveries
+            peer_pb2.TopicDelivery(topic=topic if isinstance(topic, str) else matched, pattern=_pattern(topic), position=_position(at), value=value, lost=lost)
+            for topic, at, value, lost, matched in deliveries
         ],
     )
 
@@ -62,10 +62,11 @@ def deliveries_to_proto(session: int, deliveries: Iterable[Delivery]) -> peer_pb
 def deliveries(message: peer_pb2.TopicDeliveries) -> list[Delivery]:
     return [
         Delivery(
-            each.topic,
+            _source(each),
             position(each.position),
             each.value if each.HasField("value") else None,
             each.lost if each.HasField("lost") else None,
+            each.topic if each.HasField("pattern") else "",
         )
         for each in message.deliveries
     ]
@@ -74,7 +75,7 @@ def deliveries(message: peer_pb2.TopicDeliveries) -> list[Delivery]:
 def session_to_proto(number: int, interests: Iterable[Interest], *, is_new: bool) -> peer_pb2.TopicSession:
     session = peer_pb2.TopicSession(number=number, is_new=is_new)
     for topic, subscribers, begins, at in interests:
-        interest = session.interests.add(topic=topic, subscribers=subscribers, begins=begins)
+        interest = session.interests.add(topic=topic if isinstance(topic, str) else "", pattern=_pattern(topic), subscribers=subscribers, begins=begins)
         if at != NO_POSITION:
             interest.position.CopyFrom(_position(at))
     return session
@@ -82,7 +83,7 @@ def session_to_proto(number: int, interests: Iterable[Interest], *, is_new: bool
 
 def interests(message: peer_pb2.TopicSession) -> list[Interest]:
     return [
-        Interest(each.topic, each.subscribers, each.begins, position(each.position))
+        Interest(_source(each), each.subscribers, each.begins, position(each.position))
         for each in message.interests
     ]
 
@@ -95,6 +96,18 @@ def positions_to_proto(positions: Sequence[tuple[str, MessagePosition]]) -> peer
 
 def positions(message: peer_pb2.TopicPositions) -> list[tuple[str, MessagePosition]]:
     return list(zip(message.topics, map(position, message.positions), strict=False))
+
+
+def _pattern(source: Source) -> peer_pb2.TopicPattern | None:
+    if isinstance(source, str):
+        return None
+    return peer_pb2.TopicPattern(node=source.node_id, prefix=source.prefix, glob=source.glob)
+
+
+def _source(message: peer_pb2.TopicInterest | peer_pb2.TopicDelivery) -> Source:
+    if not message.HasField("pattern"):
+        return message.topic
+    return TopicPattern(message.pattern.node, message.pattern.prefix, message.pattern.glob)
 
 
 def _position(at: MessagePosition) -> pb.TopicPosition:

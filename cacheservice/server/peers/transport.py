@@ -369,6 +369,10 @@ class GrpcTopicTransport:
     ) -> None:
         await self._call_unbatched(node_id, timeout_ms, hand_back=codec.positions_to_proto(positions))
 
+    async def interests(self, node_id: str, prefix: str, *, timeout_ms: int) -> list[Interest]:
+        """Returns the topics and patterns with this prefix that have subscribers on the node."""
+        return codec.interests((await self._call_unbatched(node_id, timeout_ms, list_prefix=prefix)).listed)
+
     async def _call_unbatched(self, node_id: str, timeout_ms: int, **fields: Any) -> peer_pb2.TopicsResponse:
         request = PeerRequest(
             "",
