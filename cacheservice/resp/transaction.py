@@ -43,7 +43,8 @@ class Request:
 
     def run(self, keyspace: Keyspace) -> list[bytes]:
         if not self.commands:
-            return [b"%d" % keyspace.version(key) for key in self.watched]
+            versions = [b"%d" % keyspace.version(key) for key in self.watched]
+            return versions + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]
         for key, version in self.watched.items():
             if keyspace.version(key) != version:
                 return []
@@ -69,7 +70,8 @@ def build(
     """Returns the operation that runs the commands atomically. Raises Error, which may be a CrossSlot.
 
     Its response has each command's reply, encoded in RESP `version`, and then `Database.messages`. It is
-    empty if a `watched` key no longer has its `Keyspace.version`. Without commands, it has these versions.
+    empty if a `watched` key no longer has its `Keyspace.version`. Without commands, it has these versions,
+    and then each key's `Keyspace.next_expiry_ms`.
     """
     request = Request(commands, version, database, watched or {})
     reads: dict[str, None] = dict.fromkeys(watched) if watched else {}

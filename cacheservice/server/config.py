@@ -133,7 +133,7 @@ class LoadSettings(BaseModel):
     limit."""
     redis_load_wait_seconds: Annotated[float, Field(ge=0, le=60, allow_inf_nan=False)] = 0
     """Stampede protection for Redis clients: how long a GET that misses waits for the SET of the caller that
-    missed first. 0.5 suits most programs; 0 disables this. It turns early_refresh off."""
+    missed first. 0.5 suits most programs; 0 disables this."""
 
     @model_validator(mode="before")
     @classmethod

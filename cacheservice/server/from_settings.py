@@ -116,8 +116,7 @@ def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
         stale_ms=_milliseconds(settings.stale_seconds),
         stale_if_error_ms=_milliseconds(settings.stale_if_error_seconds),
         absent_ttl_ms=_milliseconds(settings.absent_ttl_seconds),
-        # Only nil makes a Redis client load, and a value that has not expired must not read as nil.
-        early_refresh=0 if settings.redis_load_wait_seconds else settings.early_refresh,
+        early_refresh=settings.early_refresh,
         load_wait_ms=_milliseconds(settings.redis_load_wait_seconds),
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),

@@ -7,8 +7,8 @@ also exports the types in the gateway's signatures, so that a front end imports 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
 from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
@@ -166,9 +166,10 @@ class Gateway:
         Returns 0 if the namespace has no such protection, or the caller may not take leases.
         """
         wait_ms = self._node.shard.namespaces.of(key).load_wait_ms
-        if wait_ms and self._has_rules and not self._access.principal(caller).write.allows(key):
-            return 0
-        return wait_ms
+        if not (wait_ms and self._has_rules):
+            return wait_ms
+        is_known = self.account_of(caller.certificate_names, caller.authorization) is not None
+        return wait_ms if is_known and self._access.principal(caller).write.allows(key) else 0
 
     def any_strict(self, rows: list[Row]) -> bool:
         """Whether a row is in a strict namespace, where even an unconditional write needs its request id."""
@@ -313,14 +314,18 @@ class Gateway:
         authorize = partial(self._access.require, caller, "read", topic, 0)
         return self._pubsub.listening(topic, glob, listener, authorize, self._account(caller))
 
-    def count_subscribers(self, caller: Caller, prefix: str) -> MaybeDeferred[tuple[Counter[str], set[bytes]]]:
+    def count_subscribers(
+        self, caller: Caller, prefix: str
+    ) -> MaybeDeferred[tuple[Counter[str], set[bytes]]]:
         """Returns the cluster's number of subscribers by topic, and its subscribed globs, within a prefix.
 
         Raises PermissionDenied, and Unavailable if a node does not respond.
         """
         timeout = self._admit(caller, None)
         self._access.require(caller, "read", prefix)
-        return self._in_flight(caller, self._coordinator.spawn(self._pubsub.count_subscribers(prefix, timeout)))
+        return self._in_flight(
+            caller, self._coordinator.spawn(self._pubsub.count_subscribers(prefix, timeout))
+        )
 
     def watch(
         self, caller: Caller, request: WatchRequest, send: Callable[[WatchResponse], Awaitable[None]]

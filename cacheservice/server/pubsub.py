@@ -17,12 +17,12 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.backlog import Delivery, DeliveryQueue, MessagePosition, Source, TopicPattern
 from cacheservice.node.pubsub.topics import Topics
-from cacheservice.server.peers.transport import GrpcTopicTransport
 from cacheservice.resp.glob import Glob
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.config import Settings
+from cacheservice.server.peers.transport import GrpcTopicTransport
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire import to_status
@@ -67,7 +67,9 @@ class _Subscription:
                 if not self._unconfirmed:
                     self._listener.on_begin()
             elif delivery.value is not None:
-                self._listener.on_message(source if isinstance(source, str) else delivery.matched, delivery.value)
+                self._listener.on_message(
+                    source if isinstance(source, str) else delivery.matched, delivery.value
+                )
 
     def end(self, reason: str) -> None:
         listener, self._listener = self._listener, None
@@ -124,7 +126,12 @@ class PubSub:
 
     @contextmanager
     def listening(
-        self, topic: str, glob: bytes | None, listener: TopicListener, authorize: Callable[[], None], account: str
+        self,
+        topic: str,
+        glob: bytes | None,
+        listener: TopicListener,
+        authorize: Callable[[], None],
+        account: str,
     ) -> Iterator[None]:
         """Implements `Gateway.listening`. The subscription ends when `authorize` raises."""
         sources: list[Source] = [topic]

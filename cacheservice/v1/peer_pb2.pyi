@@ -1776,6 +1776,9 @@ class TopicsRequest(_message.Message):
     SUBSCRIBE_FIELD_NUMBER: _builtins.int
     DELIVER_FIELD_NUMBER: _builtins.int
     HAND_BACK_FIELD_NUMBER: _builtins.int
+    LIST_PREFIX_FIELD_NUMBER: _builtins.int
+    list_prefix: _builtins.str
+    """Asks for the topics and patterns with this prefix that have subscribers on the receiver. Idempotent."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
@@ -1808,12 +1811,13 @@ class TopicsRequest(_message.Message):
         subscribe: Global___TopicSession | None = ...,
         deliver: Global___TopicDeliveries | None = ...,
         hand_back: Global___TopicPositions | None = ...,
+        list_prefix: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "header", b"header", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "header", b"header", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "header", b"header", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "header", b"header", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back", "list_prefix"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -1828,6 +1832,7 @@ class TopicsResponse(_message.Message):
     PUBLISHED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     IS_UNKNOWN_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
     is_unknown: _builtins.bool
     """To a subscribe or deliver: the receiver does not know the session."""
     @_builtins.property
@@ -1838,16 +1843,21 @@ class TopicsResponse(_message.Message):
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """To a subscribe: topics that the receiver does not own."""
 
+    @_builtins.property
+    def listed(self) -> Global___TopicSession:
+        """For list_prefix: the subscriptions, at most 10,000."""
+
     def __init__(
         self,
         *,
         published: _abc.Iterable[Global___ForwardedMessage] | None = ...,
         refused: _abc.Iterable[_builtins.str] | None = ...,
         is_unknown: _builtins.bool = ...,
+        listed: Global___TopicSession | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["listed", b"listed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unknown", b"is_unknown", "published", b"published", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unknown", b"is_unknown", "listed", b"listed", "published", b"published", "refused", b"refused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1949,6 +1959,7 @@ class TopicInterest(_message.Message):
     SUBSCRIBERS_FIELD_NUMBER: _builtins.int
     BEGINS_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """The topic."""
     subscribers: _builtins.int
@@ -1959,6 +1970,10 @@ class TopicInterest(_message.Message):
     def position(self) -> _topics_pb2.TopicPosition:
         """The last position that the node received; absent if none."""
 
+    @_builtins.property
+    def pattern(self) -> Global___TopicPattern:
+        """In place of `topic`, for a subscription to a pattern."""
+
     def __init__(
         self,
         *,
@@ -1966,14 +1981,45 @@ class TopicInterest(_message.Message):
         subscribers: _builtins.int = ...,
         begins: _builtins.bool = ...,
         position: _topics_pb2.TopicPosition | None = ...,
+        pattern: Global___TopicPattern | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["pattern", b"pattern", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begins", b"begins", "position", b"position", "subscribers", b"subscribers", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begins", b"begins", "pattern", b"pattern", "position", b"position", "subscribers", b"subscribers", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TopicInterest: _TypeAlias = TopicInterest  # noqa: Y015
+
+@_typing.final
+class TopicPattern(_message.Message):
+    """The messages that one node publishes to all matching topics. The node numbers them like those of one topic."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    GLOB_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """The publishing node."""
+    prefix: _builtins.str
+    """Text with which the topics must begin."""
+    glob: _builtins.bytes
+    """The pattern for the whole topic, as in Redis's PSUBSCRIBE; at most 2 KiB."""
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+        glob: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["glob", b"glob", "node", b"node", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicPattern: _TypeAlias = TopicPattern  # noqa: Y015
 
 @_typing.final
 class TopicDeliveries(_message.Message):
@@ -2013,6 +2059,7 @@ class TopicDelivery(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """The topic."""
     value: _builtins.bytes
@@ -2023,6 +2070,10 @@ class TopicDelivery(_message.Message):
     def position(self) -> _topics_pb2.TopicPosition:
         """The message's position, or the last one's."""
 
+    @_builtins.property
+    def pattern(self) -> Global___TopicPattern:
+        """The pattern that the event is for, if any. Then only messages have a `topic`."""
+
     def __init__(
         self,
         *,
@@ -2030,10 +2081,11 @@ class TopicDelivery(_message.Message):
         position: _topics_pb2.TopicPosition | None = ...,
         value: _builtins.bytes | None = ...,
         lost: _builtins.int | None = ...,
+        pattern: Global___TopicPattern | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_lost", b"_lost", "_value", b"_value", "lost", b"lost", "position", b"position", "value", b"value"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lost", b"_lost", "_value", b"_value", "lost", b"lost", "pattern", b"pattern", "position", b"position", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lost", b"_lost", "_value", b"_value", "lost", b"lost", "position", b"position", "topic", b"topic", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lost", b"_lost", "_value", b"_value", "lost", b"lost", "pattern", b"pattern", "position", b"position", "topic", b"topic", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lost: _TypeAlias = _typing.Literal["lost"]  # noqa: Y015
     _WhichOneofArgType__lost: _TypeAlias = _typing.Literal["_lost", b"_lost"]  # noqa: Y015

@@ -57,6 +57,10 @@ class Port:
         self.scripts: Any = LRUCache(SCRIPT_CACHE_BYTES, _script_bytes)
         """The sources of Lua scripts, by their SHA-1 digests."""
         self.started_at = monotonic()
+        self.tracking: Any = None
+        """The TrackingTable."""
+        self.stampede_guard: Any = None
+        """The StampedeGuard, if a namespace is protected."""
         self.tasks: set[asyncio.Task[Any]] = set()
         """Tasks that are cancelled when the port closes."""
 
@@ -83,6 +87,10 @@ class Connection(Client):
         self.intercept: Handler | None = None
         """Gets every command instead of `execute`, as within MULTI."""
         self.multi = MultiState(self.budget, port.gateway.max_message_bytes)
+        self.subscriptions: Any = None
+        """The Subscriptions, from the first one on."""
+        self.tracking: Any = None
+        """The Tracking, while it is on."""
         self.on_close: list[Callable[[], None]] = []
         """Functions to call once, at RESET or when the connection closes."""
         self.is_closed = False
@@ -97,6 +105,7 @@ class Connection(Client):
         self._pushes = bytearray()
         """Pushes that wait for the replies of the commands in progress."""
         self._push_bytes = 0
+        self._input_waiter: asyncio.Future[None] | None = None
         self._charged = 0
         self._is_scheduled = False
         self._is_reading = True
@@ -149,6 +158,18 @@ class Connection(Client):
             self.port.clients.drop(self, "memory")
         else:
             self.regulate()
+
+    def next_input(self) -> asyncio.Future[None]:
+        """Returns a future that is done once a command waits behind those in progress, or the input ends."""
+        waiter = self._input_waiter = asyncio.get_running_loop().create_future()
+        self._notify_input(waiter)
+        return waiter
+
+    def _notify_input(self, waiter: asyncio.Future[None]) -> None:
+        self._next = self._next or self._parse(False)
+        if self._next is not None or self._has_input_ended or self._parser.held_bytes() > LARGE_BYTES:
+            self._input_waiter = None
+            waiter.set_result(None)
 
     def finish(self) -> None:
         """Stops reading, and closes once the commands that have arrived are answered."""
@@ -211,6 +232,8 @@ class Connection(Client):
 
     def _advance(self) -> None:
         """Begins as many commands as may begin now, and sends the replies that are ready."""
+        if self._input_waiter is not None:
+            self._notify_input(self._input_waiter)
         until = 0.0
         is_drained = False
         while not (self.is_busy or self.is_closed):
@@ -264,7 +287,7 @@ class Connection(Client):
             ):
                 return window
             name = args[0].lower()
-            if name in LOCAL_NAMES:
+            if name in LOCAL_NAMES or (self.tracking is not None and self.tracking.must_run_alone(args)):
                 return window
             try:
                 request = request_of(name, args, self.version, self.database, self.port.max_value_bytes)
@@ -292,8 +315,12 @@ class Connection(Client):
     def _on_window_done(self) -> None:
         window = self._window
         assert window is not None
-        self._replies.extend(window.take_replies())
+        requests, replies = window.requests, window.take_replies()
         self._window, self.is_busy = window if window.requests else None, False
+        if self.port.stampede_guard is None or self.is_closed:
+            self._replies.extend(replies)
+        else:
+            self._reply(self.port.stampede_guard.revise(self, requests, replies))
         self._advance()
 
     def _run_alone(self, args: list[bytes]) -> None:
@@ -307,10 +334,16 @@ class Connection(Client):
                 raise Error(NO_AUTH)
             if not self.gateway.is_open() and name not in _BEFORE_JOIN:
                 raise Error(LOADING)
-            reply = self.execute(args) if self.intercept is None else self.intercept(self, args)
+            if self.tracking is None:
+                reply = self._dispatch(args)
+            else:
+                reply = self.tracking.run(args, partial(self._dispatch, args))
         except Exception as error:
             reply = error_reply(error)
         self._reply(reply)
+
+    def _dispatch(self, args: list[bytes]) -> Any:
+        return self.execute(args) if self.intercept is None else self.intercept(self, args)
 
     def _reply(self, reply: object) -> None:
         if isinstance(reply, CoroutineType):

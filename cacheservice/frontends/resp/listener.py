@@ -9,9 +9,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import cast
 
-from cacheservice.frontends.resp import introspection, keyspace, scripts, session, transactions  # noqa: F401 (they register their commands)
+from cacheservice.frontends.resp import introspection, keyspace, pubsub, scripts, session, transactions  # noqa: F401 (they register their commands)
 from cacheservice.frontends.resp.clients import Clients
 from cacheservice.frontends.resp.connection import Connection, Port
+from cacheservice.frontends.resp.stampede import StampedeGuard
+from cacheservice.frontends.resp.tracking import TrackingTable
 from cacheservice.rpc.acceptor import Acceptor
 from cacheservice.rpc.server import MemoryBudget
 from cacheservice.server.config import Settings
@@ -41,6 +43,8 @@ class RedisListener(Acceptor):
     def serve(self, gateway: Gateway) -> None:
         self.port = Port(gateway, self._settings, self._stats, self.clients)
         if self._listening:
+            self.port.tracking = TrackingTable(self.port)
+            self.port.stampede_guard = StampedeGuard(self.port) if gateway.any_load_wait else None
             self.port.spawn(self._tick())
             self.start()
 

@@ -63,7 +63,15 @@ class Topics:
             peers, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
         )
         self.primary = TopicPrimary(
-            peers, transport, clock, random, memory, min_members, self.subscriptions.deliver, self._spawn, compile_glob
+            peers,
+            transport,
+            clock,
+            random,
+            memory,
+            min_members,
+            self.subscriptions.deliver,
+            self._spawn,
+            compile_glob,
         )
 
     async def run(self) -> None:

@@ -12,7 +12,7 @@ from cacheservice.node.collections.edit import Edit, Part, composed
 from cacheservice.node.collections.encoding import check_count, check_size, count_in, kind_at, wrong_kind
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, own_expiry, start_of
 from cacheservice.node.operations import Transaction
-from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.shard import Shard, next_expiry_ms
 from cacheservice.store import Entry, Packed, unpack, value_start
 
 _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
@@ -73,6 +73,10 @@ class Keyspace:
         item = self.item(key)
         return item.head.expires - self.now if item.kind and item.head.expires else 0
 
+    def next_expiry_ms(self, key: str) -> int:
+        """Returns the time until the key or one of its fields expires; 0 for never."""
+        return next_expiry_ms(self.collection(key)) if self.kind(key) == "hash" else self.ttl_ms(key)
+
     def get(self, key: str) -> bytes | None:
         """Returns the plain value, if any. Raises WrongKind for a collection."""
         item = self.item(key)
@@ -86,9 +90,11 @@ class Keyspace:
         The time to live is as in `expire` if it is `exact`, or if the transaction reads the key too.
         """
         self.check_value_size(len(value))
-        head = Entry(b"", 0, self.now)
+        head = Entry(b"", 0, self.now, load_ms=self._shard.implicit_load_ms(key))
         if ttl_ms and (exact or key in self._operation.reads):
             head.expires = self._exact_expiry(key, ttl_ms)
+            if head.load_ms:  # A loaded value and no lock: Django's get_or_set writes conditionally.
+                head.stale_ms = self._shard.namespaces.of(key).stale_ms
         else:
             times = self._shard.expiry_times(key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
             head.expires, head.stale_ms, head.stale_if_error_ms = times

@@ -643,7 +643,14 @@ class Shard:
         )
         if absent:
             stale_ms = stale_if_error_ms = 0
+        if not load_ms and self.leases.may_exist:
+            load_ms = self.implicit_load_ms(key)
         return Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
+
+    def implicit_load_ms(self, key: str) -> int:
+        """Returns the time since the key's lease was granted, in a namespace with `load_wait_ms`; else 0."""
+        policy = self.namespaces.of(key)
+        return self.leases.age_ms(key, policy.lease_ms) if policy.load_wait_ms else 0
 
     def _write(self, key: str, entry: Entry, value: Value = b"") -> Change:
         """Stores the entry, and returns the change to replicate. Passing `value` separately saves a copy."""
@@ -1060,7 +1067,7 @@ class Collections:
         response, size = operation.read(stored)
         result = CollectionRead(response, size, any(one.version for one in stored))
         if operation.for_copy and result.found:
-            result.copy_ttl_ms = _next_expiry_ms(stored[0])
+            result.copy_ttl_ms = next_expiry_ms(stored[0])
         return result
 
     def write(self, operation: WriteCollection, now: int) -> tuple[CollectionWritten, Change | None]:
@@ -1216,7 +1223,7 @@ def _sets_ttl(operation: WriteCollection, stored: StoredCollection, now: int) ->
     return operation.renews or (operation.ttl_ms > 0 and not _own_expiry(stored, now))
 
 
-def _next_expiry_ms(stored: StoredCollection) -> int:
+def next_expiry_ms(stored: StoredCollection) -> int:
     """Returns the time until the collection expires, or one of its fields; 0 for never."""
     ttl_ms = stored.ttl_ms
     if stored.packed[stored.start] != HASH:

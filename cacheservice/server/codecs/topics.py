@@ -53,7 +53,13 @@ def deliveries_to_proto(session: int, deliveries: Iterable[Delivery]) -> peer_pb
     return peer_pb2.TopicDeliveries(
         session=session,
         deliveries=[
-            peer_pb2.TopicDelivery(topic=topic if isinstance(topic, str) else matched, pattern=_pattern(topic), position=_position(at), value=value, lost=lost)
+            peer_pb2.TopicDelivery(
+                topic=topic if isinstance(topic, str) else matched,
+                pattern=_pattern(topic),
+                position=_position(at),
+                value=value,
+                lost=lost,
+            )
             for topic, at, value, lost, matched in deliveries
         ],
     )
@@ -75,7 +81,12 @@ def deliveries(message: peer_pb2.TopicDeliveries) -> list[Delivery]:
 def session_to_proto(number: int, interests: Iterable[Interest], *, is_new: bool) -> peer_pb2.TopicSession:
     session = peer_pb2.TopicSession(number=number, is_new=is_new)
     for topic, subscribers, begins, at in interests:
-        interest = session.interests.add(topic=topic if isinstance(topic, str) else "", pattern=_pattern(topic), subscribers=subscribers, begins=begins)
+        interest = session.interests.add(
+            topic=topic if isinstance(topic, str) else "",
+            pattern=_pattern(topic),
+            subscribers=subscribers,
+            begins=begins,
+        )
         if at != NO_POSITION:
             interest.position.CopyFrom(_position(at))
     return session

@@ -13,9 +13,11 @@ class RedisStats:
     def __init__(self, slow_calls: SlowCalls) -> None:
         self.connections = 0
         self.accepted = 0
-        self.dropped = {"credentials": 0, "limit": 0, "memory": 0, "protocol": 0}
+        self.dropped = {"credentials": 0, "limit": 0, "memory": 0, "protocol": 0, "subscription": 0}
         """Number of connections that the node has closed, by reason."""
         self.commands: dict[bytes, int] = {b"unknown": 0}
+        self.invalidations = {"key": 0, "all": 0}
+        self.protected_misses = {"load": 0, "fresh": 0, "stale": 0, "unprotected": 0}
         self._slow_calls = slow_calls
         self._durations = DurationHistograms(BOUNDARIES)
         self._add_duration = self._durations.of().add
@@ -44,6 +46,18 @@ class RedisStats:
             "{command}",
             "Commands received on the Redis port.",
             by("cacheservice.operation", {name.decode(): count for name, count in self.commands.items()}),
+        )
+        series.counter(
+            "cacheservice.redis.invalidations",
+            "{message}",
+            "Invalidations sent to clients with CLIENT TRACKING.",
+            by("cacheservice.kind", self.invalidations),
+        )
+        series.counter(
+            "cacheservice.redis.protected_misses",
+            "{command}",
+            "GET commands that missed in a namespace with redis_load_wait_seconds.",
+            by("cacheservice.outcome", self.protected_misses),
         )
         series.histogram(
             "cacheservice.redis.batch.duration",

@@ -22,6 +22,8 @@ resources:
 settings:
   policy: lru
   replication_factor: 2
+  # Stampede protection for Redis clients, here or for a namespace (docs/guides/redis-protocol.md).
+  # redis_load_wait_seconds: 0.5
   # The gRPC server: builtin or grpcio (docs/design/transports.md).
   # transport: builtin
 

@@ -180,3 +180,21 @@ async def test_incomplete_commands_cannot_overdraw_the_budget() -> None:
         await until(lambda: cluster.servers["n1"]._telemetry.redis.dropped["memory"] == 10)
         assert clients_of(cluster).budget.used <= 1 << 20
         assert await (await cluster.connect())("PING") == b"PONG"
+
+
+async def test_subscribers_and_broadcasts_have_the_callers_rights(
+    guarded: RedisCluster, tls: ssl.SSLContext, tmp_path: Path
+) -> None:
+    shop, web = await guarded.connect(ssl=tls), await guarded.connect(ssl=tls)
+    await shop.pipeline("HELLO 3 AUTH default shop", "CLIENT TRACKING ON BCAST", "PSUBSCRIBE shop:*")
+    _, number, _ = await web.pipeline("AUTH web", "CLIENT ID", "SET web:secret v")
+    for command in ("SUBSCRIBE web:a", "PSUBSCRIBE sho*", "PUBLISH web:a v", "PUBSUB CHANNELS"):
+        assert (await shop(command)).startswith("NOPERM")
+    assert "does not exist" in await shop(f"CLIENT TRACKING ON BCAST REDIRECT {number}")
+    await shop("CLIENT TRACKING OFF")
+    (tmp_path / "next.toml").write_text(NODES + APPLICATIONS.replace('read = ["shop:"]', "read = []"))
+    (tmp_path / "next.toml").replace(tmp_path / "access.toml")
+    while await shop("GET shop:a") is None:
+        pass
+    shop.send("PUBLISH shop:a v")
+    assert await shop.until_closed() == []

@@ -39,7 +39,8 @@ def test_each_message_is_taken_or_counted_as_lost(steps: list[tuple[str, str, in
     """Whether a gap of unknown size was added."""
 
     def take(most_bytes: int) -> None:
-        for topic, (_, sequence), value, lost in queue.take(most_bytes):
+        for topic, (_, sequence), value, lost, _ in queue.take(most_bytes):
+            assert isinstance(topic, str)
             if value is not None:
                 assert sequence == known[topic] + 1
             elif lost == 0:

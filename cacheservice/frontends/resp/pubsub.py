@@ -1,0 +1,179 @@
+"""Redis's pub/sub commands. A channel is the topic of the same name, in every database.
+
+RESP cannot report lost messages. So at a gap the subscriber is disconnected, as it would be by Redis.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import ExitStack
+from os.path import commonprefix
+from typing import Any
+
+from cacheservice.frontends.resp.connection import Connection
+from cacheservice.frontends.resp.registry import command, find_local
+from cacheservice.names import prefix_to_text, to_bytes, to_text
+from cacheservice.resp.glob import Glob
+from cacheservice.resp.protocol import Encoded, Error, Push, Reply
+from cacheservice.resp.table import lookup
+from cacheservice.server.codecs import topics
+from cacheservice.server.codecs.decode import key_
+from cacheservice.server.gateway import resolve
+from cacheservice.v1.topics_pb2 import PublishRequest
+
+_log = logging.getLogger(__name__)
+
+INVALIDATIONS = b"__redis__:invalidate"
+"""The channel of CLIENT TRACKING with REDIRECT. It is no topic, and needs no right."""
+
+_NO_REPLY = Encoded(b"")
+_WHILE_SUBSCRIBED = ("subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset")
+_GAPS = "The connection is closed if messages may have been lost. No keyspace notifications."
+
+
+class _Subscription:
+    """A connection's subscription to one channel or pattern."""
+
+    def __init__(self, owner: Subscriptions, name: bytes, is_pattern: bool) -> None:
+        self._connection = owner.connection
+        self._head = [b"pmessage", name] if is_pattern else [b"message"]
+        self._confirmation = Push([b"psubscribe" if is_pattern else b"subscribe", name, len(owner) + 1])
+        self.is_settled = asyncio.Event()
+        self.resources = ExitStack()
+
+    def on_begin(self) -> None:
+        self._connection.push(self._confirmation)
+        self.is_settled.set()
+
+    def on_message(self, topic: str, value: bytes) -> None:
+        self._connection.push(Push([*self._head, to_bytes(topic), value]))
+
+    def on_end(self, reason: str) -> None:
+        self.is_settled.set()
+        if not self._connection.is_closed:
+            _log.debug("disconnecting subscriber %d: %s", self._connection.id, reason)
+            self._connection.port.clients.drop(self._connection, "subscription")
+
+
+class Subscriptions:
+    """The channels and patterns of one connection."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.channels: dict[bytes, _Subscription] = {}
+        self.patterns: dict[bytes, _Subscription] = {}
+        connection.on_close.append(self._close)
+
+    @staticmethod
+    def of(connection: Connection) -> Subscriptions:
+        if not isinstance(found := connection.subscriptions, Subscriptions):
+            found = connection.subscriptions = Subscriptions(connection)
+        return found
+
+    def __len__(self) -> int:
+        return len(self.channels) + len(self.patterns)
+
+    async def add(self, name: bytes, is_pattern: bool) -> None:
+        """Subscribes, and confirms it as soon as every later message will arrive."""
+        connection, held = self.connection, self.patterns if is_pattern else self.channels
+        if name in held:
+            connection.push(Push([b"psubscribe" if is_pattern else b"subscribe", name, len(self)]))
+            return
+        subscription = _Subscription(self, name, is_pattern)
+        if name == INVALIDATIONS:
+            subscription.on_begin()
+        else:
+            topic = prefix_to_text(Glob(name).prefix) if is_pattern else _topic(name)
+            subscription.resources.enter_context(
+                connection.gateway.listening(
+                    connection.caller, topic, name if is_pattern else None, subscription
+                )
+            )
+        held[name] = subscription
+        if connection.version == 2:
+            connection.intercept = _execute_subscribed
+        try:
+            async with asyncio.timeout(connection.gateway.default_timeout_ms / 1_000):
+                await subscription.is_settled.wait()
+        except TimeoutError:  # Clients subscribe again after a lost connection, but not after an error.
+            subscription.on_end("a node did not confirm the subscription")
+
+    def remove(self, names: list[bytes], is_pattern: bool) -> None:
+        """Unsubscribes from the names, or from all without any, and confirms each."""
+        kind, held = (b"punsubscribe", self.patterns) if is_pattern else (b"unsubscribe", self.channels)
+        if not (names or held):
+            self.connection.push(Push([kind, None, len(self)]))
+        for name in names or list(held):
+            if name in held:
+                held.pop(name).resources.close()
+            self.connection.push(Push([kind, name, len(self)]))
+        if not self:
+            self.connection.intercept = None
+
+    def _close(self) -> None:
+        self.connection.subscriptions = None
+        for subscription in (*self.channels.values(), *self.patterns.values()):
+            subscription.resources.close()
+
+
+def _execute_subscribed(connection: Connection, args: list[bytes]) -> Any:
+    """Executes a command of a RESP2 subscriber, which cannot tell most replies from messages."""
+    name = (find_local(args) or lookup(args)).name
+    if name not in _WHILE_SUBSCRIBED:
+        raise Error(
+            f"ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
+            "are allowed in this context"
+        )
+    return [b"pong", b"".join(args[1:])] if name == "ping" and len(args) <= 2 else connection.execute(args)
+
+
+def _topic(channel: bytes) -> str:
+    return key_(to_text(channel), "channel")
+
+
+@command("subscribe", -2, _GAPS)
+@command("psubscribe", -2, f"{_GAPS} Needs the right to read the text before the first wildcard.")
+async def subscribe(connection: Connection, args: list[bytes]) -> Reply:
+    for name in args[1:]:
+        if connection.is_closed:
+            break
+        await Subscriptions.of(connection).add(name, args[0].lower() == b"psubscribe")
+    return _NO_REPLY
+
+
+@command("unsubscribe", -1)
+@command("punsubscribe", -1)
+def unsubscribe(connection: Connection, args: list[bytes]) -> Reply:
+    Subscriptions.of(connection).remove(args[1:], args[0].lower() == b"punsubscribe")
+    return _NO_REPLY
+
+
+@command("publish", 3, "At most 1 MiB. Messages of different channels may overtake each other.")
+def publish(connection: Connection, args: list[bytes]) -> Reply:
+    topic, value = topics.message(PublishRequest(topic=_topic(args[1]), value=args[2]))
+    return connection.gateway.publish(connection.caller, topic, value, None)
+
+
+@command("pubsub|channels", -2)
+async def pubsub_channels(connection: Connection, args: list[bytes]) -> Reply:
+    if len(args) > 3:
+        raise Error("ERR wrong number of arguments for 'pubsub|channels' command")
+    glob = Glob(args[2] if len(args) == 3 else b"*")
+    counts, _ = await resolve(
+        connection.gateway.count_subscribers(connection.caller, prefix_to_text(glob.prefix))
+    )
+    return list(filter(glob.matches, map(to_bytes, counts)))
+
+
+@command("pubsub|numsub", -2, "Needs the right to read the channels' common prefix.")
+async def pubsub_numsub(connection: Connection, args: list[bytes]) -> Reply:
+    prefix = commonprefix([_topic(channel) for channel in args[2:]])  # noqa: RUF071 (they are no paths)
+    counts, _ = await resolve(connection.gateway.count_subscribers(connection.caller, prefix))
+    return [item for channel in args[2:] for item in (channel, counts[to_text(channel)])]
+
+
+@command("pubsub|numpat", 2, "Needs the right to read all keys.")
+async def pubsub_numpat(connection: Connection, _: list[bytes]) -> Reply:
+    _counts, globs = await resolve(connection.gateway.count_subscribers(connection.caller, ""))
+    return len(globs)

@@ -1,0 +1,133 @@
+"""Stampede protection for programs that know nothing of leases (redis_load_wait_seconds).
+
+A GET that has missed asks for the key's lease. With the lease it returns nil, so the program loads the value,
+and its ordinary SET ends the lease. Without it, the GET returns a stale value, or waits for the new one.
+
+A GET waits only while it is the sole command of its connection. Others may be those of callers that share the
+connection, and may include the awaited SET.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from time import monotonic
+from typing import Any
+
+from cacheservice.errors import CacheServiceError
+from cacheservice.frontends.resp.connection import Connection, Port
+from cacheservice.frontends.resp.requests import GET, Request
+from cacheservice.resp.protocol import Encoded, Reply, encode
+from cacheservice.server.gateway import (
+    TO_LOAD,
+    BudgetedTable,
+    Get,
+    GetOutcome,
+    GetResult,
+    Release,
+    Result,
+    resolve,
+    text_bytes,
+)
+
+MAX_EXEMPTION_BYTES = 1 << 20
+EXEMPTION_BYTES = 400
+"""Approximate size of an exemption from waiting, without its key."""
+PAUSE_SECONDS = 10.0
+"""Time for which nobody waits for a key after a wait in vain, unless it is hit. Some are never written."""
+
+_ANY_CLIENT = 0
+_NILS = (encode(None, 2), encode(None, 3))
+
+
+class StampedeGuard:
+    """Revises the replies of the GET commands that have missed in a protected namespace."""
+
+    def __init__(self, port: Port) -> None:
+        self._port = port
+        self._gateway = port.gateway
+        self._exempt: BudgetedTable[str, tuple[int, float]] = BudgetedTable(
+            port.gateway.budgets, "redis loads", MAX_EXEMPTION_BYTES
+        )
+        """By key, the id of the client that does not wait for it, or _ANY_CLIENT; and until when."""
+
+    def revise(self, connection: Connection, requests: list[Request], replies: list[bytes]) -> Reply:
+        """Takes the replies of a window's first requests. Returns them, or a coroutine for better ones."""
+        missed: dict[int, str] = {}
+        for row, reply in enumerate(replies):
+            if requests[row].kind != GET or requests[row].is_array:
+                continue
+            key = requests[row].keys[0]
+            if reply not in _NILS:
+                self._exempt.remove(key)
+            elif self._gateway.load_wait_ms(connection.caller, key):
+                missed[row] = key
+        if not missed:
+            return Encoded(b"".join(replies))
+        return self._read_with_leases(connection, missed, replies, may_wait=len(requests) == 1)
+
+    async def _read_with_leases(
+        self, connection: Connection, missed: dict[int, str], replies: list[bytes], *, may_wait: bool
+    ) -> Reply:
+        size = sum(map(len, replies))
+        connection.budget.hold(size)
+        try:
+            results = await self._read(connection, list(missed.values()), 0)
+            if may_wait and results and _is_awaited(results[0]):
+                results = await self._wait(connection, missed[0]) or results
+        finally:
+            connection.budget.free(size)
+        for (row, key), result in zip(missed.items(), results, strict=False):
+            if isinstance(result, GetResult):
+                replies[row] = encode(await self._value(connection, key, result), connection.version)
+        return Encoded(b"".join(replies))
+
+    async def _read(self, connection: Connection, keys: list[str], wait_ms: int) -> list[Result]:
+        """Returns no results if the request is refused, so that the keys remain misses."""
+        reads = [Get(key, lease=TO_LOAD) for key in keys]
+        timeout_ms = self._gateway.default_timeout_ms + wait_ms
+        try:
+            return await resolve(self._gateway.execute(connection.caller, reads, timeout_ms, wait_ms))
+        except CacheServiceError:
+            return []
+
+    async def _wait(self, connection: Connection, key: str) -> list[Result]:
+        client_id, until = self._exempt.rows.get(key, (_ANY_CLIENT, 0.0))
+        interrupted = connection.next_input()
+        if interrupted.done() or (client_id in (_ANY_CLIENT, connection.id) and monotonic() < until):
+            return []
+        wait_ms = self._gateway.load_wait_ms(connection.caller, key)
+        read: asyncio.Task[list[Result]] = self._port.spawn(self._read(connection, [key], wait_ms))
+        either: list[asyncio.Future[Any]] = [read, interrupted]
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        if read.cancel():
+            return []
+        if any(map(_is_awaited, read.result())):
+            self._add_exemption(key, _ANY_CLIENT, PAUSE_SECONDS)
+        return read.result()
+
+    async def _value(self, connection: Connection, key: str, result: GetResult) -> bytes | None:
+        counts = self._port.stats.protected_misses
+        if result.lease is not None:
+            if result.outcome is not GetOutcome.HIT:
+                # The loader may look again, as after taking a lock, and must not wait for itself.
+                self._add_exemption(
+                    key, connection.id, self._gateway.load_wait_ms(connection.caller, key) / 1_000
+                )
+                counts["load"] += 1
+                return None
+            with suppress(CacheServiceError):  # An early refresh would need nil for a key that exists.
+                await resolve(
+                    self._gateway.execute(connection.caller, [Release(key, result.lease.token)], None)
+                )
+        outcome = {GetOutcome.HIT: "fresh", GetOutcome.STALE: "stale"}.get(result.outcome)
+        counts[outcome or "unprotected"] += 1
+        return bytes(result.value) if outcome else None
+
+    def _add_exemption(self, key: str, client_id: int, seconds: float) -> None:
+        self._exempt.put(key, (client_id, monotonic() + seconds), key, EXEMPTION_BYTES + text_bytes(key))
+        self._exempt.trim()
+
+
+def _is_awaited(result: Result) -> bool:
+    return isinstance(result, GetResult) and result.is_awaited

@@ -1,0 +1,65 @@
+from __future__ import annotations
+
+from cacheservice import Client, TopicMessage
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+
+
+async def test_channels_and_patterns_span_all_nodes_and_both_protocols() -> None:
+    async with redis_cluster(3) as cluster, Client(cluster.addresses, timeout=60) as grpc:
+        channel, pattern, writer = [await cluster.connect(node) for node in cluster.servers]
+        assert await channel("SUBSCRIBE news:0") == [b"subscribe", b"news:0", 1]
+        assert await pattern("PSUBSCRIBE news:?") == [b"psubscribe", b"news:?", 1]
+        assert await writer("PUBLISH news:10 unmatched") == 0
+        for last in b"123456789\xff":
+            name = b"news:%c" % last
+            assert await writer(["PUBLISH", name, ""]) == 1
+            assert await pattern.receive() == [b"pmessage", b"news:?", name, b""]
+        assert await grpc.publish("news:0", b"hello") == 2
+        assert await channel.receive() == [b"message", b"news:0", b"hello"]
+        assert await pattern.receive() == [b"pmessage", b"news:?", b"news:0", b"hello"]
+        assert await writer.pipeline("PUBSUB CHANNELS n*", "PUBSUB NUMSUB news:0 x", "PUBSUB NUMPAT") == [
+            [b"news:0"],
+            [b"news:0", 1, b"x", 0],
+            1,
+        ]
+        async with grpc.subscribe("back") as messages:
+            assert await writer.pipeline("MULTI", "SET k v", "PUBLISH back hi", "EXEC") == [
+                b"OK",
+                b"QUEUED",
+                b"QUEUED",
+                [b"OK", 1],
+            ]
+            assert await anext(aiter(messages)) == TopicMessage(b"hi")
+
+
+async def test_a_resp2_subscriber_may_only_manage_its_subscriptions(redis: RedisClient) -> None:
+    assert await redis.pipeline("UNSUBSCRIBE", "SUBSCRIBE a", "SUBSCRIBE a", "PING") == [
+        [b"unsubscribe", None, 0],
+        [b"subscribe", b"a", 1],
+        [b"subscribe", b"a", 1],
+        [b"pong", b""],
+    ]
+    assert (await redis("GET k")).startswith("ERR Can't execute 'get'")
+    assert await redis.pipeline("UNSUBSCRIBE", "GET k") == [[b"unsubscribe", b"a", 0], None]
+    await redis("HELLO 3")
+    assert await redis.pipeline("PSUBSCRIBE *", "GET k", "RESET", "PUBSUB NUMPAT") == [
+        [b"psubscribe", b"*", 1],
+        None,
+        b"RESET",
+        0,
+    ]
+
+
+async def test_a_gap_closes_the_connection(cluster: RedisCluster, redis: RedisClient) -> None:
+    await redis("SUBSCRIBE a")
+    cluster.servers["n1"]._pubsub.topics.memory.budget.limit = 0
+    await (await cluster.connect())("PUBLISH a dropped")
+    assert await redis.until_closed() == []
+
+
+async def test_a_new_node_ends_the_subscriptions_to_patterns(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
+    await redis("PSUBSCRIBE *")
+    await cluster.add("n2")
+    assert await redis.until_closed() == []

@@ -1,0 +1,64 @@
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from cacheservice.store import load_ms_of
+from tests.unit.frontends.resp.clients import RedisCluster, redis_cluster
+
+
+async def until_waiting(cluster: RedisCluster, count: int) -> None:
+    while sum(server._node.lease_waits.waiting for server in cluster.servers.values()) != count:
+        await asyncio.sleep(0.001)
+
+
+async def test_one_reader_in_the_cluster_loads_and_any_connection_may_write() -> None:
+    async with redis_cluster(
+        3, namespaces={"@db1": {"redis_load_wait_seconds": 60, "lease_seconds": 600}}
+    ) as cluster:
+        writer, *readers = clients = [await cluster.connect(node) for node in [*cluster.servers] * 3]
+        for client in clients:
+            assert await client("GET :1:name") is None
+            await client("SELECT 1")
+        for options in ("", "NX EX 600"):
+            replies = asyncio.gather(*[reader("GET :1:name") for reader in readers])
+            await until_waiting(cluster, len(readers) - 1)
+            assert await writer(f"SET :1:name loaded {options}") == b"OK"
+            assert [reply for reply in await replies if reply != b"loaded"] == [None]
+            copies = [server._node.shard.store.peek("@db1::1:name", 0) for server in cluster.servers.values()]
+            assert [load_ms_of(copy) > 0 for copy in copies if copy] == [True, True]
+            await writer("DEL :1:name")
+            del readers[replies.result().index(None)]
+
+
+async def test_a_shared_connection_does_not_wait_for_its_own_set() -> None:
+    async with redis_cluster(redis_load_wait_seconds=60, lease_seconds=600) as cluster, asyncio.timeout(50):
+        loader, shared = await cluster.connect(), await cluster.connect()
+        assert [await loader(f"GET {key}") for key in "aab"] == [None] * 3
+        assert await shared.pipeline("GET a", "SET a v") == [None, b"OK"]
+        shared.send("GET b")
+        await until_waiting(cluster, 1)
+        assert [await shared("SET b v"), await shared.receive()] == [None, b"OK"]
+        await until_waiting(cluster, 0)
+
+
+@pytest.mark.parametrize("condition", ["", "NX"])
+async def test_the_others_get_the_stale_value(condition: str) -> None:
+    async with redis_cluster(redis_load_wait_seconds=60, lease_seconds=600, stale_seconds=600) as cluster:
+        loader, other = await cluster.connect(), await cluster.connect()
+        await loader.pipeline("GET k", f"SET k old PX 1 {condition}")
+        while await loader("GET k"):
+            pass
+        assert await other.pipeline("GET k", "GET k") == [b"old", b"old"]
+        assert await loader(f"SET k new {condition}") == b"OK"
+        assert await other("GET k") == b"new"
+
+
+async def test_a_key_that_nobody_writes_is_awaited_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.frontends.resp.stampede.PAUSE_SECONDS", 600)
+    async with redis_cluster(redis_load_wait_seconds=0.01, lease_seconds=600) as cluster:
+        assert [await (await cluster.connect())("GET k") for _ in range(4)] == [None] * 4
+        assert cluster.servers["n1"]._node.lease_waits._polls_started <= 1
+        await cluster.clients[0].pipeline("SET k late", "GET k")
+        assert not cluster.servers["n1"]._access.budgets.by_resource["redis loads"].total

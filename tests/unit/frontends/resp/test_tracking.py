@@ -1,0 +1,121 @@
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from cacheservice.frontends.resp import change_feed, tracking
+from cacheservice.v1.cache_pb2 import WatchResponse
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+
+FLUSH = [b"invalidate", None]
+
+
+@pytest.fixture(autouse=True)
+def patient_feed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(change_feed, "SILENCE_MS", 60_000)
+
+
+async def tracked(cluster: RedisCluster, options: str = "") -> RedisClient:
+    client = await cluster.connect()
+    assert (await client.pipeline("HELLO 3", f"CLIENT TRACKING ON {options}"))[1] == b"OK"
+    return client
+
+
+def invalidation(name: str) -> list[Any]:
+    return [b"invalidate", [name.encode()]]
+
+
+async def test_a_read_that_races_with_a_write_on_another_node_is_new_or_invalidated() -> None:
+    async with redis_cluster(3) as cluster:
+        reader, writer = await tracked(cluster), await cluster.connect("n2")
+        for key in "abcdefghijklmnop":
+            reader.send(f"GET {key}")
+            await writer(f"SET {key} new")
+            while isinstance(copy := await reader.receive(), list):
+                pass
+            while copy != b"new" and await reader.receive() not in (invalidation(key), FLUSH):
+                pass
+        await cluster.remove("n3")
+        while await reader.receive() != FLUSH:
+            pass
+
+
+async def test_a_client_hears_of_its_own_write_before_its_next_reply(cluster: RedisCluster) -> None:
+    reader = await tracked(cluster)
+    assert await reader.pipeline("SELECT 1", "GET k", "SET k v", "PING") == [
+        b"OK",
+        None,
+        b"OK",
+        invalidation("k"),
+    ]
+
+
+@pytest.mark.parametrize(("mode", "answer", "expected"), [("OPTIN", "YES", "a"), ("OPTOUT", "NO", "b")])
+async def test_caching_applies_to_the_next_transaction(
+    cluster: RedisCluster, redis: RedisClient, mode: str, answer: str, expected: str
+) -> None:
+    reader = await tracked(cluster, mode)
+    await reader.pipeline(f"CLIENT CACHING {answer}", "MULTI", "GET a")
+    await redis("SET a early")
+    await redis("PING")
+    assert await reader.pipeline("EXEC", "GET b") == [[b"early"], None]
+    await redis("MSET a 1 b 1")
+    assert await reader.receive() == invalidation(expected)
+    assert await reader("PING") == b"PONG"
+
+
+async def test_a_broadcast_can_be_redirected_to_a_resp2_subscriber(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
+    listener = await cluster.connect()
+    number, _ = await listener.pipeline("CLIENT ID", "SUBSCRIBE __redis__:invalidate")
+    await redis.pipeline(
+        "SELECT 2", f"CLIENT TRACKING ON BCAST PREFIX a: REDIRECT {number}", "MSET b:1 v a:1 v"
+    )
+    assert await listener.receive() == [b"message", b"__redis__:invalidate", [b"a:1"]]
+    await redis("FLUSHALL")
+    assert await listener.receive() == [b"message", b"__redis__:invalidate", None]
+
+
+@pytest.mark.parametrize("expire", ["PEXPIRE h 50", "HPEXPIRE h 50 FIELDS 1 f"])
+async def test_expiry_invalidates(cluster: RedisCluster, redis: RedisClient, expire: str) -> None:
+    reader = await tracked(cluster)
+    await redis.pipeline("HSET h f v g v", expire)
+    assert await reader("HGET h f") is None or await reader.receive() == invalidation("h")
+
+
+async def test_keys_that_cannot_be_tracked_are_invalidated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tracking, "MAX_TRACKED_BYTES", 2 * tracking.TRACKED_BYTES)
+    async with redis_cluster() as cluster:
+        reader = await tracked(cluster)
+        assert await reader.pipeline("GET a", "GET b") == [None, None]
+        assert await reader.receive() == invalidation("a")
+        assert await reader("RESET") == b"RESET"
+        assert cluster.servers["n1"]._access.budgets.by_resource["tracked keys"].total == 0
+
+
+@pytest.mark.parametrize(
+    "doubt",
+    [
+        {"node": "n2", "gap": {}},
+        {"node": "n2", "ring_epoch": 2},
+        {"unconfirmed_ms": 60_000},
+        {"moment_ms": 60_000},
+    ],
+    ids=["gap", "another ring", "cut off", "silent"],
+)
+async def test_the_feed_flushes_when_a_doubt_begins_and_ends(doubt: dict[str, Any]) -> None:
+    flushes: list[bool] = []
+    feed = change_feed.ClusterFeed("n1", pytest.fail, lambda: flushes.append(feed.covers("k")))
+    later = [
+        {"node": node, "moment_ms": 60_000, "strict_namespaces": {"lock": True}} for node in ("n1", "n2")
+    ]
+    turns: list[list[dict[str, Any]]] = [[{}, {"node": "n2"}], [{}], [doubt], later]
+    for turn in turns:
+        for fields in turn:
+            await feed.receive(WatchResponse(**{"node": "n1", "ring_epoch": 1, "heartbeat": {}, **fields}))
+        await asyncio.sleep(0)
+    assert flushes == [True, False, True]
+    assert not feed.covers("lock:1")
