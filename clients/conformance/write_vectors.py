@@ -13,9 +13,9 @@ from cacheservice.client.cluster.placement import ring_of
 from cacheservice.client.values.values import COMPRESSED, UNCHANGED, compress
 from cacheservice.ring import position_of
 from cacheservice.v1 import cluster_pb2 as pb
+from clients.conformance.adapter import COMPRESS_ABOVE
 
 FOLDER = Path(__file__).with_name("vectors")
-COMPRESS_ABOVE = 64
 JSON_VALUES: list[Any] = [
     *("", 'Zoë <世界> "🙂"\n\\\0', 0, -1.5, 2**53 - 1, True, False, [], {}),
     {"name": "Ada", "roles": ["admin", 7], "team": {"lead": None}},

@@ -1,0 +1,123 @@
+"""The adapter of the Python client. README.md describes its protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from contextvars import ContextVar
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from cacheservice import Client, JsonCodec, Tls
+from cacheservice.client.locks import Lock
+from cacheservice.errors import CacheServiceError
+from clients.conformance.adapter import MAX_LINE_BYTES
+
+_request_id: ContextVar[int] = ContextVar("request_id")
+
+
+class LoaderError(Exception):
+    reason = "LOADER_ERROR"
+
+
+class Operations:
+    """The operations that need more than a call of the client's method with the same name."""
+
+    cache: Client[Any]
+
+    def __init__(self, folder: Path) -> None:
+        self.running: dict[int, asyncio.Task[None]] = {}
+        self._token_file = folder / "token"
+        self._loads: dict[int, asyncio.Future[tuple[Any, str]]] = {}
+        self._locks: dict[str, Lock] = {}
+
+    async def open(self, ca_file: str = "", token: str = "", **options: Any) -> None:
+        self._token_file.write_text(token)
+        tls = Tls(ca_file, token=self._token_file if token else None) if ca_file else None
+        self.cache = Client(codec=JsonCodec(), tls=tls, **options)
+
+    async def set(self, **arguments: Any) -> str | None:
+        written = await self.cache.set(**arguments)
+        return str(written.version) if written else None
+
+    async def increment(self, key: str, delta: str) -> str:
+        return str(await self.cache.incr(key, int(delta)))
+
+    async def invalidate_tag(self, tag: str) -> int:
+        return (await self.cache.invalidate_tag(tag)).removed
+
+    async def invalidate_prefix(self, prefix: str) -> int:
+        return (await self.cache.invalidate_prefix(prefix)).removed
+
+    async def rate_limit(self, **arguments: Any) -> dict[str, int]:
+        decision = await self.cache.rate_limit(**arguments)
+        return {"allowed": decision.allowed, "remaining": decision.remaining}
+
+    async def lock(self, key: str, ttl: float, wait: bool = False) -> str | None:
+        lock = self.cache.lock(key, ttl, wait=None if wait else 0)
+        if not await lock.acquire():
+            return None
+        self._locks[key] = lock
+        return str(lock.token)
+
+    async def unlock(self, key: str) -> bool:
+        return await self._locks.pop(key).release()
+
+    async def get_or_load(self, key: str, **options: Any) -> Any:
+        call = _request_id.get()
+
+        async def load(_key: str) -> Any:
+            loaded = self._loads[call] = asyncio.Future()
+            _write(id=call, event="load")
+            value, error = await asyncio.shield(loaded)
+            if error:
+                raise LoaderError(error)
+            return value
+
+        return await self.cache.get_or_load(key, load, **options)
+
+    async def loaded(self, call: int, value: Any = None, error: str = "") -> None:
+        self._loads.pop(call).set_result((value, error))
+
+    async def cancel(self, call: int) -> None:
+        if call in self.running:
+            self.running[call].cancel()
+
+
+async def _respond(operations: Operations, request: dict[str, Any]) -> None:
+    call, name = request.pop("id"), request.pop("op")
+    _request_id.set(call)
+    for duration in [field for field in request if field.endswith("_ms")]:
+        request[duration.removesuffix("_ms")] = request.pop(duration) / 1_000
+    if "if_version" in request:
+        request["if_version"] = int(request["if_version"])
+    method = getattr(operations, name, None) or getattr(operations.cache, name)
+    try:
+        _write(id=call, result=await method(**request))
+    except (CacheServiceError, LoaderError) as error:
+        _write(id=call, error=error.reason, message=str(error))
+    except asyncio.CancelledError:
+        _write(id=call, error="CANCELLED")
+    del operations.running[call]
+
+
+def _write(**fields: Any) -> None:
+    print(json.dumps(fields), flush=True)
+
+
+async def _serve(operations: Operations) -> None:
+    lines = asyncio.StreamReader(MAX_LINE_BYTES)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    async with asyncio.TaskGroup() as tasks:
+        async for line in lines:
+            request = json.loads(line)
+            operations.running[request["id"]] = tasks.create_task(_respond(operations, request))
+        for task in operations.running.values():
+            task.cancel()
+
+
+if __name__ == "__main__":
+    with TemporaryDirectory() as temporary:
+        asyncio.run(_serve(Operations(Path(temporary))))

@@ -1,0 +1,246 @@
+"""Scenarios with lost responses, delayed requests and failing nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, suppress
+from itertools import count
+from pathlib import Path
+from time import monotonic
+from typing import Any, NamedTuple
+
+import pytest
+import pytest_asyncio
+
+from cacheservice import Client
+from cacheservice.rpc.channel import CallFailed
+from cacheservice.testing import LocalCluster, ProcessCluster, free_port, wait_until
+from cacheservice.v1.cache_pb2 import IncrementRequest
+from cacheservice.v1.collections_pb2 import Attempt
+from clients.conformance.adapter import TIMEOUT_MS, WAIT_SECONDS, Adapter, CallError, polling
+from clients.conformance.proxy import Proxy
+from tests.e2e.processes import patient_cluster, settled, wait_settled
+
+pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
+
+MEASURE = bool(os.environ.get("MEASURE"))
+"""Whether nodes have production timeouts, clients one of 2 s, and the load is higher. For an idle machine."""
+
+
+class ProxiedNode(NamedTuple):
+    address: str
+    proxy: Proxy
+    raw: Client
+    """A client that bypasses the proxy."""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def node() -> AsyncIterator[ProxiedNode]:
+    proxy, front, back = Proxy(), free_port(), free_port()
+    async with (
+        proxy.listening("127.0.0.1", front, back),
+        LocalCluster(listen=f"127.0.0.1:{back}", advertise=f"127.0.0.1:{front}"),
+        Client(f"127.0.0.1:{back}", routing="proxy", timeout=WAIT_SECONDS) as raw,
+    ):
+        # A node refuses retries of writes that may be older than itself, and clients underestimate its clock.
+        retry = IncrementRequest(key="age", attempt=Attempt(request_id=1, retry_window_ms=4_000))
+        async for _ in polling():
+            with suppress(CallFailed):
+                await raw.nodes.at(f"127.0.0.1:{back}").cache.Increment(retry, timeout=1)
+                break
+        yield ProxiedNode(f"127.0.0.1:{front}", proxy, raw)
+
+
+@pytest.mark.parametrize("is_executed", [True, False], ids=["response", "request"])
+async def test_a_write_happens_once_despite_a_lost(
+    adapter: Adapter, node: ProxiedNode, key: str, is_executed: bool
+) -> None:
+    async def interrupted(operation: str, **arguments: Any) -> Any:
+        name = f"{key}:{operation}"
+        async with adapter.opened(node.address) as client:
+            intercepted = node.proxy.intercept(name)
+            call = client(operation, key=name, **arguments)
+            connection = await intercepted
+            if is_executed:
+                await connection.deliver()
+            connection.cut()
+            return await call
+
+    assert await interrupted("increment", delta="1") == "1"
+    assert await node.raw.get(f"{key}:increment") == b"1"
+    assert await interrupted("set", value=1, if_absent=True)
+    assert await interrupted("delete", if_version=str((await node.raw.set(f"{key}:delete", b"1")).version))
+    assert await interrupted("rate_limit", limit=1, period_ms=3_600_000) == {"allowed": True, "remaining": 0}
+
+
+@pytest.mark.parametrize(
+    ("fate", "later"),
+    [
+        ("cancelled", "delete"),
+        pytest.param("retried", "delete", marks=pytest.mark.soak),
+        pytest.param("cancelled", "invalidate_prefix", marks=pytest.mark.soak),
+    ],
+)
+async def test_a_delayed_write_does_not_undo_a_later_one(
+    adapters: list[Adapter], node: ProxiedNode, key: str, fate: str, later: str
+) -> None:
+    async def play(adapter: Adapter, key: str) -> bytes | None:
+        async with adapter.opened(node.address) as client:
+            intercepted = node.proxy.intercept(key)
+            write = client("set", key=key, value=adapter.language)
+            connection = await intercepted
+            if fate == "cancelled":
+                await client("cancel", call=write.id)
+                with pytest.raises(CallError, match=r"CANCELLED|OUTCOME_UNKNOWN"):
+                    await write
+            connection.cut()
+            if fate == "retried":
+                await write
+            await (client(later, key=key) if later == "delete" else client(later, prefix=key))
+            await connection.deliver()
+            return await node.raw.get(key)
+
+    # All languages at once, because a client may wait until its attempt has expired.
+    left = await asyncio.gather(*(play(adapter, f"{key}:{adapter}:") for adapter in adapters))
+    assert left == [None] * len(adapters)
+
+
+@pytest.mark.soak  # A client may retry until its deadline.
+async def test_a_retry_on_a_restarted_node_has_an_unknown_outcome(adapter: Adapter, key: str) -> None:
+    proxy, front, back = Proxy(), free_port(), free_port()
+    address = f"127.0.0.1:{front}"
+    node = LocalCluster(listen=f"127.0.0.1:{back}", advertise=address)
+    async with proxy.listening("127.0.0.1", front, back), adapter.opened(address, timeout_ms=5_000) as client:
+        async with node:
+            await until_connected(client)
+            intercepted = proxy.intercept(key)
+            call = client("increment", key=key, delta="1")
+            connection = await intercepted
+            await connection.deliver()
+        async with node:
+            with pytest.raises(CallError, match="OUTCOME_UNKNOWN"):
+                await call
+            await until_connected(client)
+            assert await client("get", key=key) is None
+
+
+async def until_connected(client: Adapter) -> None:
+    async for _ in polling():
+        with suppress(CallError):
+            await client("get", key="any")
+            break
+
+
+async def test_a_dead_target_is_skipped(adapter: Adapter, node: ProxiedNode, key: str) -> None:
+    async with adapter.opened(f"127.0.0.1:{free_port()}", node.address) as client:
+        assert await client("increment", key=key, delta="1") == "1"
+
+
+async def test_without_nodes_calls_fail_but_loaders_run(adapter: Adapter, key: str) -> None:
+    async with adapter.opened(f"127.0.0.1:{free_port()}", timeout_ms=200) as client:
+        with pytest.raises(CallError, match=r"^(UNAVAILABLE|DEADLINE_EXCEEDED)"):
+            await client("increment", key=key, delta="1")
+        call = client("get_or_load", key=key)
+        await client.finish_load(value=1)
+        assert await call == 1
+
+
+class Workload:
+    """Callers that write and read their own keys through one client, and check every result."""
+
+    def __init__(self, client: Adapter) -> None:
+        self.client = client
+        self.seconds: list[float] = []
+        """The duration of each call."""
+        self.unknown_outcomes = 0
+
+    async def run_caller(self, prefix: str, stop: asyncio.Event) -> None:
+        counters = [0] * 8
+        for turn in count():
+            index = turn % len(counters)
+            if index == 0 and stop.is_set():
+                return
+            key = f"{prefix}:{index}"
+            await self._call("set", key=key, value=turn)
+            assert await self._call("get", key=key) == turn
+            assert await self._call("get_or_load", key=key) == turn
+            counters[index] = await self._increment(f"{key}:counter", counters[index])
+            await asyncio.sleep(0.02 if MEASURE else 0.15)
+
+    async def _increment(self, key: str, before: int) -> int:
+        try:
+            assert await self._call("increment", key=key, delta="1") == str(before + 1)
+        except CallError as error:
+            # Allowed if the key has moved before the retry, which takes a stalled machine.
+            if MEASURE or not str(error).startswith("OUTCOME_UNKNOWN"):
+                raise
+            self.unknown_outcomes += 1
+            await self._call("set", key=key, value=before + 1)
+        return before + 1
+
+    async def _call(self, operation: str, **arguments: Any) -> Any:
+        start = monotonic()
+        result = await self.client(operation, **arguments)
+        self.seconds.append(monotonic() - start)
+        return result
+
+
+def killed(cluster: ProcessCluster) -> None:
+    cluster["n1"].kill()
+
+
+def frozen(cluster: ProcessCluster) -> None:
+    cluster["n1"].pause()
+
+
+def rolled(cluster: ProcessCluster) -> None:
+    """Replaces each node by one at a new address, as Kubernetes does."""
+    for old in cluster.running:
+        assert old.stop() == 0
+        cluster.add(old.node_id)
+        wait_settled(cluster.running)
+
+
+@pytest.fixture
+def processes(tmp_path: Path) -> Iterator[ProcessCluster]:
+    with settled(ProcessCluster(3, folder=tmp_path)) if MEASURE else patient_cluster(tmp_path, 3) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("fault", [killed, frozen, rolled])
+async def test_no_call_fails_while_a_node_is(
+    fault: Callable[[ProcessCluster], None],
+    adapters: list[Adapter],
+    processes: ProcessCluster,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """The clients are given only the address of the node that fails."""
+    workloads, stop = [Workload(adapter) for adapter in adapters], asyncio.Event()
+    target, callers = processes["n1"].address, 8 if MEASURE else 2
+
+    async def until_each_key_is_used() -> None:
+        goals = {workload: len(workload.seconds) + 32 * callers for workload in workloads}
+        async for _ in polling():
+            if all(len(workload.seconds) >= goal for workload, goal in goals.items()):
+                break
+
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+        for workload in workloads:
+            client = workload.client
+            await stack.enter_async_context(
+                client.opened(target, timeout_ms=2_000 if MEASURE else TIMEOUT_MS)
+            )
+            for number in range(callers):
+                tasks.create_task(workload.run_caller(f"{client}:{number}", stop))
+        await until_each_key_is_used()
+        await asyncio.to_thread(fault, processes)
+        if MEASURE and fault is not rolled:
+            await asyncio.to_thread(wait_until, lambda: "n1" not in processes["n2"].in_ring(), "n1 is dead")
+        await until_each_key_is_used()
+        stop.set()
+    with capsys.disabled():
+        for each in workloads:
+            calls = f"{len(each.seconds)} calls, {each.unknown_outcomes} with an unknown outcome"
+            print(f"\n{fault.__name__}, {each.client}: {calls}, slowest {max(each.seconds):.2f} s", end="")
