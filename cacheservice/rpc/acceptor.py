@@ -123,7 +123,12 @@ class Acceptor(ABC):
 
     def _limit_handshakes(self) -> None:
         if len(self._handshakes) > self._max_handshakes():
-            pop_oldest(self._handshakes).cancel()
+            self._abandon(pop_oldest(self._handshakes))
+
+    def _abandon(self, handshake: asyncio.Task[None]) -> None:
+        """Cancels a TLS handshake. A plaintext one ends by itself, and its protocol may be in use."""
+        if self._tls is not None:
+            handshake.cancel()
 
     async def _handshake(self, accepted: socket.socket, caller: str) -> None:
         """Sets up a connection, over TLS with the current certificates."""

@@ -116,7 +116,9 @@ class NodeServer:
         self._server, self._health_server = rpc_servers(
             settings, options, self._buffers.of_clients, self._access
         )
-        tls = self._certificates and partial(self._certificates.server_context, options.client_certificates)
+        tls = None
+        if self._certificates is not None:
+            tls = partial(self._certificates.server_context, options.client_certificates)
         self._redis = RedisListener(settings, tls, self._buffers.of_clients, self._telemetry.redis)
         self._admission = Admission(settings.max_in_flight)
         self._loops: list[asyncio.Task[None]] = []

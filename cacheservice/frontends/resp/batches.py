@@ -26,6 +26,8 @@ from cacheservice.server.telemetry.redis_stats import RedisStats
 MAX_WINDOW_KEYS: Final = 256
 MAX_WINDOW_BYTES: Final = 256 * 1024
 """Limits of the requests that a connection has in flight. The last one may exceed them."""
+MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
+"""Size of a window's replies from which further reads are postponed."""
 FREE_BYTES: Final = 4 * 1024
 """Bytes of requests, and of replies, that a connection may hold without charging its budget."""
 TURN_SECONDS: Final = 0.002
@@ -86,11 +88,12 @@ class Window:
         before = self._reply_bytes
         charge = _charged(before + len(reply)) - _charged(before)
         if request.kind == GET or request.kind == READ:
-            if not self.is_retry and (self._has_postponed or (charge and not self._budget.has_room(charge))):
+            is_full = charge > 0 and (before >= MAX_REPLY_BYTES or not self._budget.has_room(charge))
+            if not self.is_retry and (self._has_postponed or is_full):
                 self._postpone()
                 return
-            if len(reply) > FREE_BYTES and self._budget.shared_budget.is_overdrawn_by(charge):
-                self.fail(request, no_room())
+            if self.is_retry and charge and self._budget.shared_budget.is_overdrawn_by(charge):
+                self._refuse_postponed()
                 return
         if charge:
             self._budget.hold(charge)
@@ -122,6 +125,17 @@ class Window:
         if self._reply_bytes > FREE_BYTES:
             self._budget.free(_charged(self._reply_bytes) - _charged(left))
         self._reply_bytes = left
+
+    def _refuse_postponed(self) -> None:
+        """Fails all postponed reads, since each retry would copy a large value in vain."""
+        refusal = encode(error_reply(no_room()), self.version)
+        before = self._reply_bytes
+        for request in self.requests:
+            if request.reply is None and request.kind != WRITE:
+                request.reply = refusal
+                self._reply_bytes += len(refusal)
+        self._budget.hold(_charged(self._reply_bytes) - _charged(before))
+        self._finish_one()
 
     def _postpone(self) -> None:
         self._has_postponed = True

@@ -25,7 +25,7 @@ from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_loca
 from cacheservice.frontends.resp.requests import request_of
 from cacheservice.resp.protocol import Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.table import COMMANDS, lookup
-from cacheservice.rpc.server import ConnectionBudget
+from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway
 from cacheservice.server.telemetry.redis_stats import RedisStats
@@ -317,11 +317,15 @@ class Connection(Client):
         assert window is not None
         requests, replies = window.requests, window.take_replies()
         self._window, self.is_busy = window if window.requests else None, False
-        if self.port.stampede_guard is None or self.is_closed:
-            self._replies.extend(replies)
-        else:
-            self._reply(self.port.stampede_guard.revise(self, requests, replies))
-        self._advance()
+        try:
+            if self.port.stampede_guard is None or self.is_closed:
+                self._replies.extend(replies)
+            else:
+                self._reply(self.port.stampede_guard.revise(self, requests, replies))
+            self._advance()
+        except Exception:  # The other connections of the batch must still get their replies.
+            internal_error()
+            self.abort()
 
     def _run_alone(self, args: list[bytes]) -> None:
         name = args[0].lower()

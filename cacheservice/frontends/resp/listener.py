@@ -52,7 +52,9 @@ class RedisListener(Acceptor):
         """Answers the commands that have arrived, for up to `grace` seconds, and closes all connections."""
         self.unbind()
         await asyncio.sleep(0)  # A handshake that is cancelled before its start would not close its socket.
-        await _cancel(list(self._handshakes))
+        for handshake in self._handshakes:
+            self._abandon(handshake)
+        await asyncio.gather(*self._handshakes, return_exceptions=True)
         for connection in self._open:
             connection.finish()
         if closed := list(self._open.values()):
@@ -60,7 +62,9 @@ class RedisListener(Acceptor):
             for connection in list(self._open):
                 connection.abort()
             await asyncio.wait(closed)
-        await _cancel(list(self.port.tasks))
+        for task in self.port.tasks:
+            task.cancel()
+        await asyncio.gather(*self.port.tasks, return_exceptions=True)
 
     async def _tick(self) -> None:
         while True:
@@ -72,12 +76,6 @@ class RedisListener(Acceptor):
 
     def _max_handshakes(self) -> float:
         return self.clients.room()
-
-
-async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class _Protocol(asyncio.Protocol):
@@ -110,6 +108,6 @@ class _Protocol(asyncio.Protocol):
         self._connection.resume_writing()
 
     def connection_lost(self, _: Exception | None) -> None:
-        if hasattr(self, "_connection"):  # uvloop skips connection_made after a cancelled handshake.
+        if hasattr(self, "_connection"):  # The handshake may have been cancelled.
             self._connection.connection_lost()
             self._open.pop(self._connection).set_result(None)

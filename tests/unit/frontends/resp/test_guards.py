@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import socket
 import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from cacheservice.frontends.resp.clients import PATIENCE_SECONDS, Clients
 from cacheservice.frontends.resp.listener import RedisListener
@@ -198,3 +200,24 @@ async def test_subscribers_and_broadcasts_have_the_callers_rights(
         pass
     shop.send("PUBLISH shop:a v")
     assert await shop.until_closed() == []
+async def test_reads_fail_together_when_the_budget_is_overdrawn(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
+    await redis(["SET", "a", bytes(5_000)])
+    budget = clients_of(cluster).budget
+    budget.used += budget.limit + budget.limit // 3 - 4_500
+    replies = await redis.pipeline(*["GET a"] * 10, "SET b 1")
+    assert replies == ["ERR this node has too many calls or large messages in flight"] * 10 + [b"OK"]
+    assert b"keyspace_hits:11\r" in await redis("INFO stats")
+
+
+def test_a_client_that_connects_during_the_stop_is_closed() -> None:
+    async def stop() -> None:
+        async with redis_cluster() as cluster:
+            server = cluster.servers["n1"]
+            with socket.create_connection(("127.0.0.1", server.redis_port)):
+                await server._redis.stop(60)
+                assert not clients_of(cluster).by_id
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(stop())
