@@ -19,6 +19,8 @@ MAX_LINE_BYTES: Final = 64 * 1024
 """Maximum size of an inline command, as in Redis."""
 ARGUMENT_OVERHEAD: Final = 48
 """Bytes of memory that an argument takes beside its content."""
+MAX_EMPTY_COMMANDS: Final = 1_000
+"""Maximum number of blank lines and empty arrays in a row. They are skipped without a pause."""
 _MAX_DIGITS: Final = 10
 
 
@@ -188,6 +190,7 @@ class Parser:
         """Bytes that `_later` needs for progress."""
         self._needs_newline = False
         self._arguments: list[bytes] = []
+        self._empty_commands = 0
         self._missing = 0
         """Number of arguments that the current command still lacks."""
 
@@ -210,6 +213,8 @@ class Parser:
         Raises ProtocolError, and does so again if it is called again.
         """
         while self._later_bytes >= self._needed:
+            if self._empty_commands > MAX_EMPTY_COMMANDS:
+                raise ProtocolError("too many empty commands")
             if self._needed or self._needs_newline or not self._data:
                 if not self._later_bytes:
                     break
@@ -221,7 +226,10 @@ class Parser:
             if self._at == len(self._data):
                 self._data, self._at = b"", 0
             if command:
+                self._empty_commands = 0
                 return command
+            if not (self._needed or self._needs_newline):
+                self._empty_commands += 1
         return None
 
     def _wait(self, start: int, needed: int) -> None:

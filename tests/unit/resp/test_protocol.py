@@ -20,6 +20,7 @@ from tests.fuzz.resp import parsed
         (b"*2\r\n$300\r\n" + b"a" * 300 + b"\r\n$300\r\n", ["invalid bulk length"]),
         (b"*1\r\n:1\r\n", ["expected '$', got ':'"]),
         (b"*1\r\n$1\r\nab\r\n", ["invalid CRLF in request"]),
+        (b"\n" * 1001, ["too many empty commands"]),
         (b"a" * 512, ["too big inline request"]),
     ],
     ids=lambda value: repr(value)[:24],

@@ -200,6 +200,8 @@ async def test_subscribers_and_broadcasts_have_the_callers_rights(
         pass
     shop.send("PUBLISH shop:a v")
     assert await shop.until_closed() == []
+
+
 async def test_reads_fail_together_when_the_budget_is_overdrawn(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:
