@@ -21,7 +21,7 @@ each = (for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-direc
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto settings lock wheels tools clean
+.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto settings redis-commands lock wheels tools clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -77,6 +77,8 @@ proto: .venv-proto/done ## Generate the stubs in cacheservice/v1 from proto/
 	.venv-proto/bin/python tests/generate_stubs.py cacheservice/v1
 settings: $(VENV)/dev ## Generate the table in docs/reference/settings.md and the schema of the chart's values
 	$(BIN)/python -m tests.write_settings
+redis-commands: $(VENV)/dev ## Generate the tables in docs/reference/redis-commands.md
+	$(BIN)/python -m tests.write_redis_commands
 lock: $(VENV)/dev ## Update the versions and hashes that the image installs
 	{ head -1 deploy/image/requirements.txt; $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
 	    --no-header --no-emit-index-url --extra server --extra import --extra lua pyproject.toml; } > build-requirements.txt

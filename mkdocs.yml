@@ -103,6 +103,7 @@ nav:
   - Reference:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
+      - Redis commands: reference/redis-commands.md
       - Python:
           - reference/python/client.md
           - reference/python/sync-client.md

@@ -1,0 +1,122 @@
+"""The properties of collection commands that a comparison with Valkey cannot show."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import hiredis
+import pytest
+
+from cacheservice.clock import ManualClock
+from cacheservice.node.collections.checks import check
+from cacheservice.node.collections.stored import start_of
+from cacheservice.node.operations import Change, TransactionResult
+from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.transactions import execute
+from cacheservice.resp.transaction import build
+from cacheservice.store import Store, value_start
+
+MAX_BYTES = 2**22
+NAMES = " ".join(map(str, range(1_000, 1_400)))
+
+
+class Node:
+    """Runs commands on a shard with a manual clock."""
+
+    def __init__(self) -> None:
+        self.clock = ManualClock()
+        self.shard = Shard("n1", Store(2**24), self.clock, Namespaces(), Random(1), MAX_BYTES)
+        self.shard.makes_deltas = True
+        self.changes: list[Change] = []
+
+    def __call__(self, command: str) -> Any:
+        """Returns the reply in RESP3. Only an error is a str."""
+        result, self.changes = execute(
+            self.shard, self.clock, build([command.encode().split()], 3, 0), MAX_BYTES
+        )
+        assert isinstance(result, TransactionResult)
+        reader = hiredis.Reader()
+        reader.feed(result.response[0])
+        reply = reader.gets()
+        return str(reply) if isinstance(reply, hiredis.ReplyError) else reply
+
+    def value(self, key: str) -> bytes:
+        packed = self.shard.store.peek(key, self.clock.now_ms())
+        assert packed is not None
+        return packed[value_start(packed) :]
+
+
+@pytest.fixture
+def run() -> Node:
+    return Node()
+
+
+@pytest.mark.parametrize(
+    ("fill", "writes"),
+    [
+        ("HSET", "HSET k 2000 2000; HDEL k 1100; HINCRBY k 1200 1; HGETDEL k FIELDS 1 1000"),
+        ("RPUSH", "LPUSH k 2000; RPOP k; LSET k 9 2000; LREM k 0 2000; LTRIM k 1 -2; RPOPLPUSH k k"),
+        ("SADD", "SADD k 2000; SREM k 1100; SPOP k 2"),
+        ("ZADD", "ZADD k 5 2000; ZINCRBY k 50 1101; ZPOPMAX k 2; ZREMRANGEBYSCORE k 1010 1020"),
+    ],
+)
+def test_replicas_get_a_small_patch(run: Node, fill: str, writes: str) -> None:
+    run(f"{fill} k {NAMES}")
+    for write in writes.split(";"):
+        old = run.value("k")
+        run(write)
+        new, delta = run.value("k"), run.changes[0].delta
+        assert delta is not None
+        assert delta.patch is not None
+        assert delta.patch.size < 200
+        assert delta.patch.applied(b"", memoryview(old)) == new
+        check(new[start_of(new, 0) :])
+
+
+def test_fields_expire_and_the_key_with_the_last(run: Node) -> None:
+    run("HSETEX k PX 10 FIELDS 2 a 1 b 2")
+    assert run("HPEXPIRE k 20 GT FIELDS 2 b c") == [1, -2]
+    assert (run("HINCRBY k a 1"), run("PTTL k")) == (2, -1)
+    run.clock.advance(9)
+    assert run("HPTTL k FIELDS 2 a b") == [1, 11]
+    run.clock.advance(1)
+    assert (run("HGETALL k"), run("HLEN k"), run("HRANDFIELD k 5")) == ({b"b": b"2"}, 1, [b"b"])
+    run.clock.advance(10)
+    assert (run("EXISTS k"), run("LPUSH k a")) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("fill", "sample"),
+    [
+        ("SADD k a b c", "SRANDMEMBER"),
+        ("HSET k a 1 b 2 c 3", "HRANDFIELD"),
+        ("ZADD k 1 a 2 b 3 c", "ZRANDMEMBER"),
+    ],
+)
+def test_random_members_repeat_only_with_a_negative_count(run: Node, fill: str, sample: str) -> None:
+    run(fill)
+    assert sorted(run(f"{sample} k 9")) == [b"a", b"b", b"c"]
+    assert {run(f"{sample} k") for _ in range(30)} == set(run(f"{sample} k -50")) == {b"a", b"b", b"c"}
+    assert "at least -100000" in run(f"{sample} k -100001")
+
+
+def test_spop_removes_the_members_that_it_returns(run: Node) -> None:
+    run("SADD k a b c d")
+    assert sorted([run("SPOP k"), *run("SPOP k 2"), *run("SMEMBERS k")]) == [b"a", b"b", b"c", b"d"]
+
+
+@pytest.mark.parametrize("write", ["SADD k a %s", "HSET k a 1 %s 1", "ZADD k 1 a 1 %s"])
+def test_a_long_member_fails_the_whole_command(run: Node, write: str) -> None:
+    assert "at most 1024 bytes" in run(write % ("x" * 1_025))
+    assert run(write % ("x" * 1_024)) == 2
+
+
+def test_repeated_arguments_cannot_multiply_replies_or_work(run: Node) -> None:
+    run(f"HSET h a {'x' * 100_000}")
+    run(f"SADD s {NAMES}")
+    assert "max_message_bytes" in run("HMGET h" + " a" * 50)
+    assert "max_message_bytes" in run("HRANDFIELD h -50 WITHVALUES")
+    assert "at most 400000" in run("SUNION" + " s" * 1_001)
+    assert "at most 400000" in run("ZINTER 1001" + " s" * 1_001)
