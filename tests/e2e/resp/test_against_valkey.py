@@ -1,0 +1,112 @@
+"""Random pipelines of all commands on keys get the same bytes from a cluster as from Valkey."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator
+from typing import BinaryIO, NamedTuple
+
+import pytest
+
+from cacheservice.resp.protocol import encode
+from cacheservice.resp.table import COMMANDS
+from cacheservice.testing import LocalCluster
+from tests.e2e.importers.servers import RedisProcess
+from tests.e2e.resp.random_commands import ANY_OWNERS, ONE_OWNER, TIME_STEP_SECONDS, Args, RandomCommands
+from tests.effort import SOAK
+
+SEQUENCES = 300 if SOAK else 6
+UNORDERED = b"hkeys hvals smembers sinter sunion sdiff keys".split()
+RANDOM = b"spop srandmember hrandfield zrandmember".split()
+WITHOUT_TEMPLATE = {"eval", "eval_ro", "dump", "restore", "memory", "time", "publish"}
+"""Scripts wrap the other commands. The replies of the rest differ by design."""
+
+
+class Frame(NamedTuple):
+    """The bytes of a reply. An aggregate has its first line here, and its elements in `items`."""
+
+    head: bytes
+    items: list[Frame]
+
+
+def read_frame(stream: BinaryIO) -> Frame:
+    line = stream.readline()
+    assert line, "the connection was closed"
+    if line[:1] in b"$=" and int(line[1:]) >= 0:
+        return Frame(line + stream.read(int(line[1:]) + 2), [])
+    count = int(line[1:]) * (2 if line[:1] == b"%" else 1) if line[:1] in b"*~%" else 0
+    return Frame(line, [read_frame(stream) for _ in range(count)])
+
+
+def in_order(frame: Frame, width: int) -> Frame:
+    rows = sorted(frame.items[at : at + width] for at in range(0, len(frame.items), width))
+    return Frame(frame.head, [item for row in rows for item in row])
+
+
+def normalised(args: Args, frame: Frame, now: int) -> Frame:
+    """Sorts unordered replies, rounds times, and keeps only the type of a random member or score."""
+    name, (head, items) = args[0].lower(), frame
+    if name == b"eval":
+        return normalised(args[3 + int(args[2]) :], frame, now)
+    if name in UNORDERED or name == b"hgetall":
+        return in_order(frame, 1 if name in UNORDERED else 2)
+    if name.endswith(b"scan") and items:
+        is_single = name == b"sscan" or {b"novalues", b"noscores"} & {arg.lower() for arg in args}
+        return Frame(head, [items[0], in_order(items[1], 1 if is_single else 2)])
+    if name in RANDOM and head[:1] in b"$," and head != b"$-1\r\n":
+        head = head[:1]
+    if name.endswith((b"ttl", b"expiretime")) and head[:1] == b":" and int(head[1:]) > 0:
+        seconds = int(head[1:]) / (1_000 if name.startswith((b"p", b"hp")) else 1)
+        head = b"%d steps" % round((seconds - (0 if name.endswith(b"ttl") else now)) / TIME_STEP_SECONDS)
+    return Frame(head, [normalised(args, item, now) for item in items])
+
+
+def replies(port: int, version: int, commands: list[Args], now: int) -> list[Frame]:
+    with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile("rb") as stream:
+        connection.sendall(b"HELLO %d\r\n" % version + b"".join(encode(args, 2) for args in commands))
+        read_frame(stream)
+        frames: list[Frame] = []
+        queued: list[Args] = []
+        for args in commands:
+            frame = read_frame(stream)
+            if args == [b"MULTI"]:
+                queued = []
+            elif frame.head == b"+QUEUED\r\n":
+                queued.append(args)
+            elif args[0].upper() == b"EXEC" and frame.items:
+                frame.items[:] = [normalised(*pair, now) for pair in zip(queued, frame.items, strict=True)]
+            frames.append(normalised(args, frame, now))
+        return frames
+
+
+@pytest.fixture(scope="module")
+def valkey(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisProcess]:
+    server = RedisProcess(tmp_path_factory.mktemp("valkey"), "valkey-server")
+    yield server
+    server.stop()
+
+
+@pytest.fixture(scope="module")
+def ports() -> Iterator[list[int]]:
+    with LocalCluster(3, redis_listen="127.0.0.1:0", redis_scripts=True) as cluster:
+        yield [server.redis_port for server in cluster.servers.values()]
+
+
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("tag", [b"{tag}", b""], ids=["one owner", "several owners"])
+def test_replies_are_the_same(valkey: RedisProcess, ports: list[int], version: int, tag: bytes) -> None:
+    for number in range(SEQUENCES):
+        seed, now = 2 * number + version, int(time.time())
+        start = [[b"SELECT", b"%d" % (number % 2)], [b"FLUSHDB"]]
+        commands = start + RandomCommands(seed, tag, now).sequence(300)
+        expected = replies(valkey.port, version, commands, now)
+        found = replies(ports[number % len(ports)], version, commands, now)
+        for at, args in enumerate(commands):
+            assert found[at] == expected[at], f"seed {seed}: {args} after {commands[max(0, at - 8) : at]}"
+
+
+def test_every_command_on_keys_has_a_template() -> None:
+    parts = ";".join(ANY_OWNERS + ONE_OWNER).split(";")
+    names = {name for part in parts for name in part.split()[0].lower().split("|")}
+    assert {command.name for command in COMMANDS.values()} - names <= WITHOUT_TEMPLATE
