@@ -20,7 +20,7 @@ from cacheservice.resp.protocol import (
     Status,
     format_double,
 )
-from cacheservice.resp.table import COMMANDS, command, integer, lookup, names_in
+from cacheservice.resp.table import COMMANDS, command, integer, lookup, names_in, wrong_arity
 
 MAX_SCRIPT_BYTES: Final = 256 * 1024
 SCRIPT_COMMANDS: Final = (b"eval", b"eval_ro", b"evalsha", b"evalsha_ro")
@@ -61,7 +61,10 @@ def time(db: Database, _: list[bytes]) -> Reply:
 
 
 @command("ping", -1)
+@command("echo", 2)
 def ping(_: Database, args: list[bytes]) -> Reply:
+    if len(args) > 2:
+        raise wrong_arity("ping")
     return args[1] if len(args) > 1 else Status("PONG")
 
 

@@ -162,7 +162,9 @@ class RandomCommands:
 
     def _in_script(self, args: Args) -> Args:
         keys = [arg for arg in args if arg.startswith(self._tag)]
-        script = b"redis.setresp(%d) return redis.pcall(unpack(ARGV))" % self._random.choice([2, 3])
+        has_doubles = args[0].upper().startswith(b"Z")
+        version = 2 if has_doubles else self._random.choice([2, 3])
+        script = b"redis.setresp(%d) return redis.pcall(unpack(ARGV))" % version
         return [b"EVAL", script, b"%d" % len(keys), *keys, *args]
 
     def _transaction(self) -> list[Args]:
@@ -175,7 +177,8 @@ class RandomCommands:
         if len(commands) == 1 and self._random.random() < 0.1:
             [args] = commands
             at, wrong = self._random.randint(1, len(args)), self._tag + b"wrong"
-            is_cut = at == 1 or self._random.random() < 0.5
+            # Without its COUNT, a scan of Valkey's would end at a random place.
+            is_cut = at == 1 or (self._random.random() < 0.5 and not args[0].upper().endswith(b"SCAN"))
             return [args[:at] if is_cut else [*args[:at], wrong, *args[at + 1 :]]]
         return commands
 

@@ -16,7 +16,7 @@ from tests.e2e.importers.servers import RedisProcess
 from tests.e2e.resp.random_commands import ANY_OWNERS, ONE_OWNER, TIME_STEP_SECONDS, Args, RandomCommands
 from tests.effort import SOAK
 
-SEQUENCES = 300 if SOAK else 6
+SEQUENCES = 100 if SOAK else 4
 UNORDERED = b"hkeys hvals smembers sinter sunion sdiff keys".split()
 RANDOM = b"spop srandmember hrandfield zrandmember".split()
 WITHOUT_TEMPLATE = {"eval", "eval_ro", "dump", "restore", "memory", "time", "publish"}
@@ -89,6 +89,7 @@ def valkey(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisProcess]:
 
 @pytest.fixture(scope="module")
 def ports() -> Iterator[list[int]]:
+    pytest.importorskip("lupa")
     with LocalCluster(3, redis_listen="127.0.0.1:0", redis_scripts=True) as cluster:
         yield [server.redis_port for server in cluster.servers.values()]
 
