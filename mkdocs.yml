@@ -69,7 +69,7 @@ nav:
           - guides/fastapi.md
           - SQLAlchemy: guides/sqlalchemy.md
           - guides/dogpile.md
-          - Go and other languages: guides/other-languages.md
+          - Java and other languages: guides/other-languages.md
       - Use cases:
           - guides/sessions.md
           - guides/locks-and-rate-limits.md
@@ -113,6 +113,7 @@ nav:
           - reference/python/testing.md
       - gRPC:
           - Overview: reference/grpc-api.md
+          - reference/client-protocol.md
           - reference/proto/cache.md
           - reference/proto/collections.md
           - reference/proto/topics.md

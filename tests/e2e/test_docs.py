@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from configparser import ConfigParser
 from pathlib import Path
+from textwrap import indent
 from typing import Any
 
 import kubernetes_validate
@@ -30,7 +31,7 @@ PAGES = [
     ),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
-LANGUAGES = {"python", "sh", "console", "toml", "ini", "yaml", "go", "text"}
+LANGUAGES = {"python", "sh", "console", "toml", "ini", "yaml", "go", "java", "text"}
 RUN = {"python", "sh", "console"}
 BLOCKS = {page: blocks_of(page) for page in PAGES}
 COMMANDS: dict[str, Any] = typer.main.get_command(app).commands  # type: ignore[attr-defined]
@@ -176,8 +177,6 @@ def test_names_stand_in_the_files_that_are_said_to_have_them(page: Path) -> None
         assert re.search(rf"\b{name}\b", (page.parent / target).read_text()), f"{name} in {target}"
 
 
-def test_the_function_in_go_is_the_one_that_is_tested() -> None:
-    document = (ROOT / "docs/guides/other-languages.md").read_text()
-    code = (ROOT / "tests" / "e2e" / "go_client" / "get_or_load.go").read_text()
-    assert document.count("```go\n") == 1
-    assert f"```go\n{code}```\n" in document
+def test_the_function_in_java_is_the_one_that_is_tested() -> None:
+    [block] = BLOCKS[ROOT / "docs/guides/other-languages.md"]
+    assert indent(block.code, "  ") in (ROOT / "tests/e2e/java_client/Client.java").read_text()

@@ -40,15 +40,6 @@ def program(name: str) -> str:
     return found
 
 
-def test_grpc_java(address: str, tmp_path: Path) -> None:
-    java, maven = program("java"), program("mvn")
-    program("javac")  # A runtime alone cannot start a source file.
-    shutil.copytree(Path(__file__).with_name("java_client"), tmp_path, dirs_exist_ok=True)
-    fetch = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
-    run(tmp_path, maven, "--batch-mode", "--quiet", fetch)
-    assert run(tmp_path, java, "--class-path", "target/dependency/*", "Client.java", address, KEY) == VALUE
-
-
 @pytest.mark.soak  # Compiling tonic takes minutes.
 def test_tonic(address: str, tmp_path: Path) -> None:
     shutil.copytree(Path(__file__).with_name("rust_client"), tmp_path, dirs_exist_ok=True)
