@@ -80,7 +80,8 @@ async def test_set_get_touch_and_delete(client: Adapter, raw: Client, key: str) 
     assert await client("touch", key=key, ttl_ms=HOUR_MS) is False
     version = await client("set", key=key, value="Ada", ttl_ms=HOUR_MS)
     found = await raw.lookup(key)
-    assert (found.value, str(found.version), found.ttl) == (b'"Ada"', version, pytest.approx(3_600, 0.1))
+    assert (found.value, str(found.version)) == (b'"Ada"', version)
+    assert found.ttl == pytest.approx(3_600, 0.1)
     assert await client("get", key=key) == "Ada"
     assert await client("touch", key=key, ttl_ms=2 * HOUR_MS) is True
     assert (await raw.lookup(key)).ttl == pytest.approx(7_200, 0.1)
