@@ -21,7 +21,7 @@ each = (for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-direc
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto settings redis-commands lock wheels tools clean
+.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto proto-go settings redis-commands lock wheels tools clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -75,6 +75,8 @@ docs-serve: $(VENV)/docs ## Show the documentation site at http://127.0.0.1:8000
 	$(MKDOCS) serve
 proto: .venv-proto/done ## Generate the stubs in cacheservice/v1 from proto/
 	.venv-proto/bin/python tests/generate_stubs.py cacheservice/v1
+proto-go: .venv-proto/done .tools/done ## Generate the stubs in clients/go/v1 from proto/
+	clients/go/generate.sh
 settings: $(VENV)/dev ## Generate the table in docs/reference/settings.md and the schema of the chart's values
 	$(BIN)/python -m tests.write_settings
 redis-commands: $(VENV)/dev ## Generate the tables in docs/reference/redis-commands.md
@@ -107,6 +109,6 @@ build/sources: FORCE
 build/compiled/made build/unoptimised/made: $(VENV)/dev build/sources deploy/wheel/compiler_flags.py
 	rm -rf $(@D) && mkdir $(@D) && tar -cf - --exclude __pycache__ README.md cacheservice tests benchmarks | tar -xf - -C $(@D)
 	sed '$(if $(findstring unoptimised,$@),s/opt_level = "3"/opt_level = "0"/)' pyproject.toml > $(@D)/pyproject.toml
-	ln -s ../../deploy ../../docs ../../examples ../../proto ../../.tools ../../.venv-proto $(@D)
+	ln -s ../../deploy ../../docs ../../clients ../../proto ../../.tools ../../.venv-proto $(@D)
 	cd $(@D) && HATCH_BUILD_HOOKS_ENABLE=true CPPFLAGS="$(if $(findstring unoptimised,$@),-g0)" ../../$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist . && touch made
 FORCE:

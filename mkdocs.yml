@@ -69,6 +69,7 @@ nav:
           - guides/fastapi.md
           - SQLAlchemy: guides/sqlalchemy.md
           - guides/dogpile.md
+          - Go: guides/go.md
           - Java and other languages: guides/other-languages.md
       - Use cases:
           - guides/sessions.md

@@ -18,18 +18,17 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
 from benchmarks.client.builds import cluster
-from benchmarks.harness.go import REFERENCE_SERVER, ROOT, build_go
+from benchmarks.harness.go import REFERENCE_SERVER, ROOT, build_go, build_loader
 from benchmarks.harness.servers import cpu_seconds, free_ports, redis, redis_process, running
 from benchmarks.harness.steady_load import say
 from cacheservice.v1 import cache_pb2 as pb
 
-LOADER = Path(__file__).with_name("go_load")
 RATE_GOAL = 1.0
 """The least ratio of the node's rate to that of grpc-go."""
 P50_GOAL = 1.3
@@ -38,8 +37,6 @@ CPU_GOAL = 0.35
 """The largest ratio of the CPU time that a call takes to that of the other build."""
 ONE_CALLER_CPU_GOAL = 0.5
 """The same for a single caller, if the other build is that of commit 64f08e4."""
-BATCHES_GOAL = 3.0
-"""The least ratio of the rate of examples/go to that of go-redis."""
 SPREAD_GOAL = 2.0
 """The least ratio of the rate of three nodes to that of the other build's."""
 
@@ -54,6 +51,8 @@ class Turn:
     """Microseconds."""
     cpu: float
     """CPU time of the server in microseconds a call."""
+    client_cpu: float
+    """The same of the callers."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +60,7 @@ class Target:
     """A server, or a cluster of them."""
 
     kind: str
-    """grpc, batches or redis: how it is called."""
+    """grpc, client, redis or rueidis: how it is called."""
     address: str
     """Several have commas between them."""
     processes: tuple[int, ...]
@@ -97,12 +96,14 @@ def loader(program: Path, target: Target, callers: int) -> Iterator[Callable[[fl
         assert answers is not None
 
         def turn(seconds: float) -> Turn:
-            before = cpu_seconds(target.processes)
+            before, client_before = cpu_seconds(target.processes), cpu_seconds((process.pid,))
             ask.write(f"{seconds}\n")
             ask.flush()
             seen = json.loads(answers.readline())
             spent = cpu_seconds(target.processes) - before
-            return Turn(seen["rate"], seen["p50"], spent * 1e6 / (seen["rate"] * seconds))
+            client_spent = cpu_seconds((process.pid,)) - client_before
+            calls = seen["rate"] * seconds
+            return Turn(seen["rate"], seen["p50"], spent * 1e6 / calls, client_spent * 1e6 / calls)
 
         # The program answers once it has written the keys, which is not to be measured.
         turn(0.1)
@@ -120,10 +121,7 @@ def measure(
             names = list(turns)
             for name in names if number % 2 else reversed(names):
                 seen[name].append(turns[name](seconds))
-    return {
-        name: Turn(*(median(getattr(turn, field) for turn in each) for field in ("rate", "p50", "cpu")))
-        for name, each in seen.items()
-    }
+    return {name: Turn(*map(median, zip(*map(astuple, each), strict=True))) for name, each in seen.items()}
 
 
 def compare(what: str, ratio: float, goal: float, *, is_least: bool) -> None:
@@ -194,27 +192,11 @@ def three_nodes(load: Path, builds: Mapping[str, Path], options: argparse.Namesp
             compare("rate beside the other build", seen["node"].rate / other.rate, SPREAD_GOAL, is_least=True)
 
 
-def in_batches(load: Path, builds: Mapping[str, Path], callers: int, options: argparse.Namespace) -> None:
-    """Compares the client of examples/go, whose calls travel together, with go-redis."""
-    with ExitStack() as stack:
-        targets = {
-            name: replace(stack.enter_context(nodes(build)), kind="batches") for name, build in builds.items()
-        }
-        targets["go-redis"] = stack.enter_context(go_redis())
-        seen = measure(load, targets, callers, options.rounds, options.seconds)
-    show(f"{callers} callers, with the batching client of examples/go", seen)
-    if callers == 1:
-        compare_cpu(seen, callers)
-    else:
-        compare(
-            "rate beside go-redis", seen["node"].rate / seen["go-redis"].rate, BATCHES_GOAL, is_least=True
-        )
-
-
 def show(what: str, seen: Mapping[str, Turn]) -> None:
     print(what)
     for name, each in seen.items():
-        print(f"  {name}: {each.rate:,.0f}/s, p50 {each.p50:,.0f} us, {each.cpu:.0f} us of CPU a call")
+        cpu = f"{each.cpu:.1f} us of CPU a call, and {each.client_cpu:.1f} in the client"
+        print(f"  {name}: {each.rate:,.0f}/s, p50 {each.p50:,.0f} us, {cpu}")
 
 
 def main() -> None:
@@ -224,21 +206,17 @@ def main() -> None:
     parser.add_argument("--other", type=Path, help="build/compiled of another checkout")
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=1.0)
-    parser.add_argument("--only", default="", help="1, 32, 128, spread or batches")
+    parser.add_argument("--only", default="", help="1, 32, 128 or spread")
     options = parser.parse_args()
     builds = {"node": ROOT} | ({"other build": options.other.resolve()} if options.other else {})
     with TemporaryDirectory() as folder:
         say("building the Go programs")
-        load = build_go(Path(folder, "load"), LOADER, ROOT / "examples/go/cache")
-        if options.only not in ("spread", "batches"):
+        load = build_loader(Path(folder))
+        if options.only != "spread":
             plain = build_go(Path(folder, "plain"), REFERENCE_SERVER)
             one_node(load, plain, builds, options)
         if options.only in ("", "spread"):
             three_nodes(load, builds, options)
-        if options.only in ("", "batches"):
-            in_batches(load, builds, 128, options)
-        if options.only in ("", "1"):
-            in_batches(load, builds, 1, options)
 
 
 if __name__ == "__main__":

@@ -12,14 +12,21 @@ REFERENCE_SERVER = ROOT / "tests" / "e2e" / "go_client"
 """Sources of a program whose command `serve ADDRESS` runs a minimal cache on grpc-go."""
 
 
-def build_go(folder: Path, sources: Path, *packages: Path) -> Path:
-    """Builds `sources` in a new folder, with generated stubs and the `packages`. Returns the executable."""
+def build_go(folder: Path, sources: Path) -> Path:
+    """Builds `sources` in a new folder, with generated stubs. Returns the executable."""
     shutil.copytree(sources, folder)
-    for package in packages:
-        shutil.copytree(package, folder / package.name)
     protoc = (ROOT / ".venv-proto/bin/python", "-m", "grpc_tools.protoc", "-I", ROOT / "proto")
     generate = (*protoc, "--go_out=.", "--go-grpc_out=.", *ROOT.glob("proto/cacheservice/v1/*.proto"))
     environment = {**os.environ, "PATH": f"{ROOT / '.tools'}:{os.environ['PATH']}", "GOWORK": "off"}
     for command in (generate, ("go", "build", "-buildvcs=false", "-o", "program")):
         subprocess.run(command, cwd=folder, env=environment, check=True)
     return folder / "program"
+
+
+def build_loader(folder: Path) -> Path:
+    """Builds the load generator, which imports clients/go, into a folder. Returns the executable."""
+    command = ("go", "build", "-buildvcs=false", "-o", folder / "go_load")
+    subprocess.run(
+        command, cwd=ROOT / "benchmarks/client/go_load", env={**os.environ, "GOWORK": "off"}, check=True
+    )
+    return folder / "go_load"

@@ -7,26 +7,25 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 PROTO = ROOT / "proto"
 PROTO_PYTHON = ROOT / ".venv-proto" / "bin" / "python"
 SOURCES = Path(__file__).with_name("go_client")
-EXAMPLE = ROOT / "examples" / "go"
+CLIENT = ROOT / "clients" / "go"
 BUILD_SECONDS = 600
 """For a machine that has to fetch and compile gRPC first."""
 GO_SETTINGS = {"GOFLAGS": "-mod=readonly -buildvcs=false", "GOTOOLCHAIN": "local", "GOWORK": "off"}
 
 
-def built(folder: Path, tools: Path, sources: Path = SOURCES, *packages: Path) -> Path:
+def built(folder: Path, tools: Path) -> Path:
     """Copies the sources to the folder, which must not exist, and builds them there. Returns the program.
 
     `tools` has protoc-gen-go and protoc-gen-go-grpc. Fails with the compiler's output if it finds a mistake.
-    `packages` are folders from elsewhere that the sources import.
     """
     assert PROTO_PYTHON.exists(), "protoc is missing: run `make .venv-proto/done`"
-    shutil.copytree(sources, folder)
-    for package in packages:
-        shutil.copytree(package, folder / package.name)
+    shutil.copytree(SOURCES, folder)
     environment = {
         **os.environ,
         "PATH": os.pathsep.join([str(tools), os.environ["PATH"]]),
@@ -43,6 +42,13 @@ def built(folder: Path, tools: Path, sources: Path = SOURCES, *packages: Path) -
     ):
         run(command, folder, environment, BUILD_SECONDS)
     return folder / "program"
+
+
+def go(*arguments: str, **variables: str) -> str:
+    """Runs the go command in clients/go, with more environment variables. Returns what it prints."""
+    if shutil.which("go") is None and "CI" not in os.environ:
+        pytest.skip("Go is not installed")
+    return run(["go", *arguments], CLIENT, {**os.environ, **GO_SETTINGS, **variables}, BUILD_SECONDS)
 
 
 def run(command: list[str], folder: Path, environment: dict[str, str] | None, seconds: float) -> str:

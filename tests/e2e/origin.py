@@ -15,8 +15,6 @@ class Origin:
     def __init__(self) -> None:
         self.loads = 0
         self.may_answer = asyncio.Event()
-        self.answer: str | None = None
-        """In place of the number: empty when there is no such value, or an error after a "!"."""
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[int]:
@@ -37,17 +35,15 @@ class Origin:
         self.loads += 1
         value = f"load {self.loads}"
         await self.may_answer.wait()
-        writer.write((value if self.answer is None else self.answer).encode())
+        writer.write(value.encode())
         writer.close()
         await writer.wait_closed()
 
 
-async def load_from(port: int) -> bytes | None:
+async def load_from(port: int) -> bytes:
     """What the Origin at the port answers."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     value = await reader.read()
     writer.close()
     await writer.wait_closed()
-    if value.startswith(b"!"):
-        raise OSError(value[1:].decode())
-    return value or None
+    return value

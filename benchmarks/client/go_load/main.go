@@ -1,8 +1,9 @@
-// Load from Go for benchmarks.client.stubs: generated gRPC stubs, the client of examples/go, or go-redis.
+// Load from Go for the benchmarks stubs and go.
 //
-//	go_load grpc HOST:PORT,... CALLERS     Gets through grpc-go, on CONNECTIONS connections to each address
-//	go_load batches HOST:PORT,... CALLERS  Gets through the client of examples/go
-//	go_load redis HOST:PORT CALLERS        GETs through go-redis
+//	go_load grpc HOST:PORT,... CALLERS    Gets through generated stubs, on several connections to each address
+//	go_load client HOST:PORT,... CALLERS  Gets through clients/go
+//	go_load redis HOST:PORT CALLERS       GETs through go-redis
+//	go_load rueidis HOST:PORT CALLERS     GETs through rueidis, which pipelines concurrent calls
 //
 // It writes the keys first. For each number of seconds that it reads from its input it then prints one line
 // of JSON: calls a second, the median and the 99th percentile of their durations in microseconds.
@@ -23,11 +24,12 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
+	"github.com/redis/rueidis"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	example "cacheexample/cache"
-	cachev1 "cacheexample/cacheservice/v1"
+	"cacheservice"
+	cachev1 "cacheservice/v1"
 )
 
 const (
@@ -61,20 +63,30 @@ func (s stub) set(ctx context.Context, key string, value []byte) error {
 	return err
 }
 
-type batches struct{ *example.Client }
+type client struct{ *cacheservice.Client }
 
-func (b batches) get(ctx context.Context, key string) ([]byte, error) {
-	value, _, err := b.Get(ctx, key)
-	return value, err
+func (c client) get(ctx context.Context, key string) ([]byte, error) { return c.Get(ctx, key) }
+
+func (c client) set(ctx context.Context, key string, value []byte) error {
+	_, err := c.Set(ctx, key, value)
+	return err
 }
 
-func (b batches) set(ctx context.Context, key string, value []byte) error {
-	return b.Set(ctx, key, value, 0)
+type rueidisClient struct{ rueidis.Client }
+
+func (r rueidisClient) get(ctx context.Context, key string) ([]byte, error) {
+	return r.Do(ctx, r.B().Get().Key(key).Build()).AsBytes()
+}
+
+func (r rueidisClient) set(ctx context.Context, key string, value []byte) error {
+	return r.Do(ctx, r.B().Set().Key(key).Value(rueidis.BinaryString(value)).Build()).Error()
 }
 
 type redisClient struct{ *redis.Client }
 
-func (r redisClient) get(ctx context.Context, key string) ([]byte, error) { return r.Get(ctx, key).Bytes() }
+func (r redisClient) get(ctx context.Context, key string) ([]byte, error) {
+	return r.Get(ctx, key).Bytes()
+}
 
 func (r redisClient) set(ctx context.Context, key string, value []byte) error {
 	return r.Set(ctx, key, value, 0).Err()
@@ -83,7 +95,7 @@ func (r redisClient) set(ctx context.Context, key string, value []byte) error {
 func main() {
 	log.SetFlags(0)
 	if len(os.Args) != 4 {
-		log.Fatal("usage: go_load grpc|batches|redis HOST:PORT,... CALLERS")
+		log.Fatal("usage: go_load grpc|client|redis|rueidis HOST:PORT,... CALLERS")
 	}
 	callers, err := strconv.Atoi(os.Args[3])
 	if err != nil {
@@ -109,16 +121,25 @@ func main() {
 	}
 }
 
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
 func key(number int) string { return fmt.Sprintf("load:%d", number) }
 
 func connect(kind string, addresses []string, callers int) []cache {
-	if kind == "redis" {
+	switch kind {
+	case "redis":
 		return []cache{redisClient{redis.NewClient(&redis.Options{Addr: addresses[0], PoolSize: callers})}}
+	case "rueidis":
+		return []cache{rueidisClient{must(rueidis.NewClient(rueidis.ClientOption{InitAddress: addresses, DisableCache: true}))}}
+	case "client":
+		return []cache{client{must(cacheservice.New(cacheservice.Config{Addresses: addresses}))}}
 	}
 	plain := grpc.WithTransportCredentials(insecure.NewCredentials())
-	if kind == "batches" {
-		return []cache{batches{example.New(addresses, plain)}}
-	}
 	var caches []cache
 	for range connections {
 		for _, address := range addresses {

@@ -3,7 +3,6 @@
 // of JSON. It leaves the key "go:greeting" behind. Anything unexpected ends it with status 1.
 //
 //	go run . HOST:PORT HOST:PORT
-//	go run . load HOST:PORT KEY ORIGIN_PORT
 //	go run . exercise HOST:PORT...
 //	go run . serve HOST:PORT
 package main
@@ -50,10 +49,6 @@ type refusal struct {
 
 func main() {
 	log.SetFlags(0)
-	if len(os.Args) == 5 && os.Args[1] == "load" {
-		readThrough(connect(os.Args[2]), os.Args[3], os.Args[4])
-		return
-	}
 	if len(os.Args) > 2 && os.Args[1] == "exercise" {
 		var nodes []cachev1.CacheServiceClient
 		for _, address := range os.Args[2:] {
@@ -67,7 +62,7 @@ func main() {
 		return
 	}
 	if len(os.Args) != 3 {
-		log.Fatal("usage: go_client HOST:PORT HOST:PORT, go_client load HOST:PORT KEY ORIGIN_PORT, go_client exercise HOST:PORT..., or go_client serve HOST:PORT")
+		log.Fatal("usage: go_client HOST:PORT HOST:PORT, go_client exercise HOST:PORT..., or go_client serve HOST:PORT")
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()

@@ -1,0 +1,353 @@
+package cacheservice
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"runtime"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "cacheservice/v1"
+)
+
+// Batching has one rule: a queue has at most streamsPerQueue batches in flight, and calls that arrive meanwhile form
+// the next one.
+const (
+	streamsPerQueue = 2
+	maxBatchRows    = 1_000
+	maxBatchBytes   = 1 << 20 // A larger value travels alone.
+	maxQueueBytes   = 32 << 20
+	rowOverhead     = 256 // Bytes that a queued row takes besides its key and value.
+	maxTraceparents = 16
+)
+
+// batchKind selects the encoding. Columns cost a node far less than a list of operations.
+type batchKind uint8
+
+const (
+	operations batchKind = iota
+	getColumns
+	leasedGetColumns
+	setColumns
+	batchKinds
+)
+
+// batch is one ExchangeRequest. Callers add rows under the queue's mutex, and read the results once done is closed.
+type batch struct {
+	node         *node
+	kind         batchKind
+	requestID    uint64 // Of row 0. The other rows count up from it.
+	keys         []string
+	operations   []*pb.KeyOperation
+	retries      []retry
+	traceparents []string
+	bytes        int
+	timeout      time.Duration // The longest attempt timeout of its calls.
+	deadline     time.Time     // The latest deadline of its calls.
+
+	done      chan struct{}
+	expires   time.Time // When the node will no longer execute it. Zero if it certainly was not executed.
+	err       error
+	rowErrors map[int]error
+	response  *pb.ExchangeResponse
+}
+
+// retry is a row that keeps the request id of an earlier attempt.
+type retry struct {
+	attempt *pb.Attempt
+	since   time.Time
+}
+
+type queue struct {
+	mutex   sync.Mutex
+	batches []*batch
+	bytes   int
+	streams int
+	idle    []chan struct{} // Wakes the streams without a batch. A stack, so that one caller needs one stream.
+	rows    int             // Of the last batch, to size the next one.
+}
+
+// enqueue adds an attempt of the call to a batch, and sets call.batch and call.row.
+func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, traceparent string) error {
+	q, size := &n.queues[call.kind], rowOverhead+len(call.key)+len(call.operation.GetSet().GetValue())
+	for _, tag := range call.operation.GetSet().GetTags() {
+		size += len(tag)
+	}
+	q.mutex.Lock()
+	defer q.mutex.Unlock()
+	if q.bytes >= maxQueueBytes {
+		return errQueueFull
+	}
+	var b *batch
+	if len(q.batches) > 0 {
+		b = q.batches[len(q.batches)-1]
+	}
+	if b == nil || len(b.keys) == maxBatchRows || b.bytes+size > maxBatchBytes {
+		b = &batch{node: n, kind: call.kind, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
+		b.keys = make([]string, 0, q.rows)
+		q.batches = append(q.batches, b)
+		if last := len(q.idle) - 1; last >= 0 {
+			q.idle[last] <- struct{}{}
+			q.idle = q.idle[:last]
+		} else if q.streams < streamsPerQueue {
+			q.streams++
+			go n.serve(q)
+		}
+	}
+	call.batch, call.row = b, len(b.keys)
+	b.keys = append(b.keys, call.key)
+	if call.operation != nil {
+		b.operations = append(b.operations, call.operation)
+	}
+	if call.retry != nil {
+		b.retries = append(b.retries, *call.retry)
+	}
+	if traceparent != "" && len(b.traceparents) < maxTraceparents && !slices.Contains(b.traceparents, traceparent) {
+		b.traceparents = append(b.traceparents, traceparent)
+	}
+	b.timeout, b.deadline = max(b.timeout, timeout), later(b.deadline, deadline)
+	b.bytes += size
+	q.bytes += size
+	return nil
+}
+
+// take waits for the next batch. It returns nil once life has ended and the queue is empty.
+func (q *queue) take(life context.Context, wake chan struct{}) *batch {
+	q.mutex.Lock()
+	defer q.mutex.Unlock()
+	for len(q.batches) == 0 {
+		if life.Err() != nil {
+			q.streams, q.idle = q.streams-1, nil
+			return nil
+		}
+		q.idle = append(q.idle, wake)
+		q.mutex.Unlock()
+		select {
+		case <-wake:
+			runtime.Gosched() // Callers that are ready to run join the batch.
+		case <-life.Done():
+		}
+		q.mutex.Lock()
+	}
+	b := q.batches[0]
+	q.batches, q.bytes, q.rows = slices.Delete(q.batches, 0, 1), q.bytes-b.bytes, len(b.keys)
+	return b
+}
+
+// fail ends the batches that have not been sent.
+func (q *queue) fail(err error) {
+	q.mutex.Lock()
+	defer q.mutex.Unlock()
+	for _, b := range q.batches {
+		b.err = err
+		close(b.done)
+	}
+	q.batches, q.bytes = nil, 0
+}
+
+// serve sends the queue's batches on one stream, one at a time, until the node is closed.
+func (n *node) serve(q *queue) {
+	s, wake := &stream{node: n}, make(chan struct{}, 1)
+	for b := q.take(n.life, wake); b != nil; b = q.take(n.life, wake) {
+		wasOpen := s.exchange != nil
+		err := s.roundTrip(b)
+		if err != nil && wasOpen && b.expires.IsZero() {
+			err = s.roundTrip(b) // The stream has ended while it was idle, or its token has expired.
+		}
+		if err != nil {
+			b.err = err
+		}
+		if isTransient(err) {
+			n.avoid()
+			q.fail(err)
+		}
+		close(b.done)
+	}
+}
+
+// stream is an Exchange stream that is opened on demand.
+type stream struct {
+	node     *node
+	exchange pb.CacheService_ExchangeClient
+	cancel   context.CancelFunc
+	watchdog *time.Timer
+	clock    clock
+}
+
+// roundTrip sends the batch and stores its results. If the stream fails, it is closed and the error is returned.
+func (s *stream) roundTrip(b *batch) error {
+	expires := time.Now().Add(b.timeout * 9 / 10) // The node responds first, so that one slow key fails no others.
+	if b.deadline.Before(expires) {
+		expires = b.deadline
+	}
+	err := s.open(b.timeout)
+	if err == nil {
+		err = s.send(b, expires)
+	}
+	inTime := s.watchdog.Stop()
+	if err != nil || !inTime {
+		s.cancel()
+		s.exchange = nil
+	}
+	switch {
+	case err == nil:
+		return nil
+	case err == io.EOF: // A draining node has not executed the batches without a response.
+		b.expires = time.Time{}
+		return errNotReady
+	case !inTime:
+		return kind(codes.DeadlineExceeded, "", fmt.Sprintf("%s did not respond within %v", s.node.address, b.timeout))
+	}
+	return fromStatus(status.Convert(err))
+}
+
+// open starts the watchdog, and opens the stream unless it is open.
+func (s *stream) open(timeout time.Duration) (err error) {
+	if s.exchange != nil {
+		s.watchdog.Reset(timeout)
+		return nil
+	}
+	ctx, cancel := context.WithCancel(s.node.outgoing(s.node.life))
+	s.cancel, s.watchdog, s.clock = cancel, time.AfterFunc(timeout, cancel), clock{}
+	if s.exchange, err = pb.NewCacheServiceClient(s.node.conn).Exchange(ctx); err != nil {
+		return err
+	}
+	header, _ := s.exchange.Header()
+	if header == nil { // The stream has ended, and Recv tells why.
+		_, err = s.exchange.Recv()
+		return err
+	}
+	for _, reading := range header.Get("cacheservice-clock-ms") {
+		if ms, err := strconv.ParseUint(reading, 10, 63); err == nil {
+			s.clock.observe(ms)
+			return nil
+		}
+	}
+	return status.Errorf(codes.Unimplemented, "%s is too old: it does not report its clock", s.node.address)
+}
+
+func (s *stream) send(b *batch, expires time.Time) error {
+	if time.Until(expires) <= 0 {
+		b.err = context.DeadlineExceeded
+		return nil
+	}
+	if err := s.exchange.Send(b.request(expires, s.clock)); err == nil {
+		b.expires = expires
+	} else if err != io.EOF { // After EOF, Recv tells why.
+		return err
+	}
+	response, err := s.exchange.Recv()
+	if err != nil {
+		return err
+	}
+	s.clock.observe(response.ClockMs)
+	if response.Refused.GetCode() == int32(codes.Unauthenticated) {
+		b.expires = time.Time{}
+		return status.ErrorProto(response.Refused)
+	}
+	b.settle(response)
+	return nil
+}
+
+func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
+	timeout := uint32(max(1, time.Until(expires).Milliseconds()))
+	request := &pb.ExchangeRequest{TimeoutMs: timeout, Traceparents: b.traceparents}
+	switch b.kind {
+	case getColumns, leasedGetColumns:
+		columns := &pb.GetColumns{Keys: b.keys, ValuesOnly: true}
+		if b.kind == leasedGetColumns {
+			columns.Lease = &pb.LeaseOptions{}
+		}
+		request.Batch = &pb.ExchangeRequest_Get{Get: columns}
+		return request
+	case setColumns:
+		columns := &pb.SetColumns{Keys: b.keys}
+		for _, operation := range b.operations {
+			columns.Values = append(columns.Values, operation.GetSet().Value)
+			columns.TtlMs = append(columns.TtlMs, uint64(duration(operation.GetSet().TtlSeconds).Milliseconds()))
+		}
+		request.Batch = &pb.ExchangeRequest_Set{Set: columns}
+	default:
+		request.Batch = &pb.ExchangeRequest_Operations{Operations: &pb.KeyOperations{Operations: b.operations}}
+	}
+	request.DeadlineMs, request.Attempt = clock.at(expires), &pb.Attempt{RequestId: b.requestID, TimeoutMs: timeout}
+	for _, r := range b.retries {
+		r.attempt.TimeoutMs, r.attempt.RetryWindowMs = timeout, uint32(expires.Sub(r.since).Milliseconds()+1)
+	}
+	return request
+}
+
+func (b *batch) settle(response *pb.ExchangeResponse) {
+	rows := min(len(response.GetGet().GetOutcomes()), len(response.GetGet().GetValues()))
+	switch b.kind {
+	case setColumns:
+		rows = len(response.GetSet().GetVersions())
+	case operations:
+		rows = len(response.GetOperations().GetResults())
+	}
+	switch {
+	case response.Refused != nil:
+		b.err, b.expires = fromStatus(status.FromProto(response.Refused)), time.Time{}
+	case rows != len(b.keys):
+		b.err = kind(codes.Internal, "INTERNAL", fmt.Sprintf("got %d results for %d keys", rows, len(b.keys)))
+	case len(response.Errors) > 0:
+		b.rowErrors = map[int]error{}
+	}
+	cutOff := isCutOff(b.err)
+	if b.response = response; b.err == nil {
+		for _, failure := range response.Errors {
+			err := fromStatus(status.FromProto(failure.Status))
+			b.rowErrors[int(failure.Index)], cutOff = err, cutOff || isCutOff(err)
+		}
+	}
+	if cutOff {
+		b.node.avoid()
+	}
+	b.node.observeEpoch(response.RingEpoch)
+}
+
+func (b *batch) errorAt(row int) error {
+	if b.err != nil {
+		return b.err
+	}
+	return b.rowErrors[row]
+}
+
+// isInDoubt reports whether a row has failed, but may have been executed or may still be.
+func (b *batch) isInDoubt(row int) bool {
+	err := b.errorAt(row)
+	return !b.expires.IsZero() && isTransient(err) && !isResend(err) && !errors.Is(err, errTooFewMembers)
+}
+
+// clock is a lower bound of a node's monotonic clock (Cristian, "Probabilistic Clock Synchronization", 1989).
+type clock struct {
+	ms       uint64
+	received time.Time
+}
+
+func (c *clock) observe(ms uint64) {
+	if now := time.Now(); c.received.IsZero() || ms > c.at(now) {
+		c.ms, c.received = ms, now
+	}
+}
+
+// at converts a local time to a time on the node's clock that is no later. It allows for a drift of 200 ppm.
+func (c clock) at(t time.Time) uint64 {
+	elapsed := t.Sub(c.received)
+	return uint64(max(1, int64(c.ms)+(elapsed-elapsed/5_000).Milliseconds()))
+}
+
+func later(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
+}

@@ -1,0 +1,221 @@
+package cacheservice
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"time"
+
+	"cacheservice/internal/envelope"
+	pb "cacheservice/v1"
+)
+
+// A Codec converts values to bytes and back. It must be safe for concurrent use.
+type Codec[T any] interface {
+	// Encode returns bytes that the client may keep.
+	Encode(value T) ([]byte, error)
+	// Decode may keep data.
+	Decode(data []byte) (T, error)
+}
+
+type jsonCodec[T any] struct{}
+
+func (jsonCodec[T]) Encode(value T) ([]byte, error) { return json.Marshal(value) }
+
+func (jsonCodec[T]) Decode(data []byte) (value T, err error) {
+	err = json.Unmarshal(data, &value)
+	return value, err
+}
+
+type plainBytes struct{}
+
+func (plainBytes) Encode(value []byte) ([]byte, error) { return bytes.Clone(value), nil }
+func (plainBytes) Decode(data []byte) ([]byte, error)  { return data, nil }
+
+// Cache is a view of a [Client] whose values have the type T. It is cheap to copy, and safe for concurrent use.
+type Cache[T any] struct {
+	client *Client
+	codec  Codec[T]
+}
+
+// Typed returns a view that stores values as JSON, which the Python and TypeScript clients can read.
+func Typed[T any](client *Client) Cache[T] { return WithCodec(client, jsonCodec[T]{}) }
+
+// WithCodec returns a view that stores values in the codec's format.
+func WithCodec[T any](client *Client, codec Codec[T]) Cache[T] { return Cache[T]{client, codec} }
+
+// Entry is a value with its metadata.
+type Entry[T any] struct {
+	Value   T
+	Version uint64        // Grows with every write of the key; see IfVersion.
+	TTL     time.Duration // Until the entry expires; 0 if it never does, or is stale.
+	Stale   bool
+}
+
+// Get returns the key's value, which may be [Stale], or [ErrNotFound].
+func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
+	ctx, span := startSpan(ctx, "get")
+	defer span.end(&err)
+	read := call{key: key, kind: getColumns}
+	if err := c.client.cluster.execute(ctx, &read); err != nil {
+		return value, err
+	}
+	return c.decodeRow(&read)
+}
+
+// Lookup is like [Cache.Get], but also returns the version and the time to live.
+func (c Cache[T]) Lookup(ctx context.Context, key string) (entry Entry[T], err error) {
+	ctx, span := startSpan(ctx, "lookup")
+	defer span.end(&err)
+	found, err := c.client.cluster.lookup(ctx, key)
+	if err != nil {
+		return entry, err
+	}
+	if !hasValue(found.GetOutcome()) {
+		return entry, ErrNotFound
+	}
+	value, err := c.decode(found.Value)
+	return Entry[T]{value, found.Version, duration(found.TtlSeconds), found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE}, err
+}
+
+// Set writes the value, and returns its version. It fails with [ErrConflict] if a condition does not hold.
+func (c Cache[T]) Set(ctx context.Context, key string, value T, options ...Option) (version uint64, err error) {
+	ctx, span := startSpan(ctx, "set")
+	defer span.end(&err)
+	o, err := parseOptions(options)
+	if err != nil {
+		return 0, err
+	}
+	data, err := c.encode(value)
+	if err != nil {
+		return 0, err
+	}
+	return c.client.cluster.set(ctx, o.request(key, data))
+}
+
+// Delete removes the key's entry, and keeps a running load from storing its value. It reports whether there was an
+// entry; after a failover that may be false although the first attempt removed one.
+func (c Cache[T]) Delete(ctx context.Context, key string) (deleted bool, err error) {
+	ctx, span := startSpan(ctx, "delete")
+	defer span.end(&err)
+	return c.client.cluster.delete(ctx, key, nil)
+}
+
+// CompareAndDelete removes the key's entry if it has this version, and reports whether it did.
+func (c Cache[T]) CompareAndDelete(ctx context.Context, key string, version uint64) (deleted bool, err error) {
+	ctx, span := startSpan(ctx, "delete")
+	defer span.end(&err)
+	return c.client.cluster.delete(ctx, key, &version)
+}
+
+// Touch gives the key's entry a new [TTL], and reports whether there is one.
+func (c Cache[T]) Touch(ctx context.Context, key string, ttl time.Duration) (found bool, err error) {
+	ctx, span := startSpan(ctx, "touch")
+	defer span.end(&err)
+	request := &pb.TouchRequest{Key: key, TtlSeconds: seconds(ttl)}
+	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Touch{Touch: request}}
+	result, err := c.client.cluster.run(ctx, &call{key: key, operation: operation, attempt: &request.Attempt})
+	return result.GetTouch().GetOutcome() == pb.TouchOutcome_TOUCH_OUTCOME_TOUCHED, err
+}
+
+// GetMany returns the values of the keys that have one. If some keys fail, it returns the rest with [KeyErrors].
+func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[string]T, err error) {
+	ctx, span := startSpan(ctx, "get_many")
+	defer span.end(&err)
+	calls := make([]*call, len(keys))
+	for i, key := range keys {
+		calls[i] = &call{key: key, kind: getColumns}
+	}
+	values = make(map[string]T, len(keys))
+	return values, c.executeMany(ctx, calls, func(read *call) {
+		if value, err := c.decodeRow(read); err == nil {
+			values[read.key] = value
+		}
+	})
+}
+
+// SetMany writes the values, not atomically. If some keys fail, it returns [KeyErrors].
+func (c Cache[T]) SetMany(ctx context.Context, values map[string]T, options ...Option) (err error) {
+	ctx, span := startSpan(ctx, "set_many")
+	defer span.end(&err)
+	o, err := parseOptions(options)
+	if err != nil {
+		return err
+	}
+	calls := make([]*call, 0, len(values))
+	for key, value := range values {
+		data, err := c.encode(value)
+		if err != nil {
+			return err
+		}
+		calls = append(calls, setCall(o.request(key, data)))
+	}
+	return c.executeMany(ctx, calls, func(write *call) { _, write.err = write.storedVersion() })
+}
+
+// DeleteMany removes the keys, not atomically, and counts their entries. If some keys fail, it returns [KeyErrors].
+func (c Cache[T]) DeleteMany(ctx context.Context, keys ...string) (deleted int, err error) {
+	ctx, span := startSpan(ctx, "delete_many")
+	defer span.end(&err)
+	calls := make([]*call, len(keys))
+	for i, key := range keys {
+		calls[i] = deleteCall(key, nil)
+	}
+	err = c.executeMany(ctx, calls, func(deletion *call) {
+		if deletion.result().GetDelete().GetOutcome() == pb.DeleteOutcome_DELETE_OUTCOME_DELETED {
+			deleted++
+		}
+	})
+	return deleted, err
+}
+
+// executeMany passes each call that has a result to collect, which may still set its error.
+func (c Cache[T]) executeMany(ctx context.Context, calls []*call, collect func(*call)) error {
+	c.client.cluster.execute(ctx, calls...)
+	failed := KeyErrors{}
+	for _, call := range calls {
+		if call.err == nil {
+			collect(call)
+		}
+		if call.err != nil {
+			failed[call.key] = call.err
+		}
+	}
+	if len(failed) > 0 {
+		return failed
+	}
+	return nil
+}
+
+func (c Cache[T]) encode(value T) ([]byte, error) {
+	data, err := c.codec.Encode(value)
+	if err != nil {
+		return nil, invalid("value", "encodable", err)
+	}
+	if above := c.client.compressAbove; above > 0 {
+		data = envelope.Wrap(data, above)
+	}
+	return data, nil
+}
+
+func (c Cache[T]) decode(data []byte) (value T, err error) {
+	if c.client.compressAbove > 0 {
+		data, err = envelope.Unwrap(data)
+	}
+	if err == nil {
+		value, err = c.codec.Decode(data)
+	}
+	if err != nil {
+		return *new(T), fmt.Errorf("%w: %w", ErrUndecodable, err)
+	}
+	return value, nil
+}
+
+func (c Cache[T]) decodeRow(read *call) (value T, err error) {
+	columns := read.batch.response.GetGet()
+	if !hasValue(columns.Outcomes[read.row]) {
+		return value, ErrNotFound
+	}
+	return c.decode(columns.Values[read.row])
+}

@@ -1,0 +1,169 @@
+// Package cachetest provides an in-memory fake of a cluster, for the tests of programs that use cacheservice.
+//
+// The real client talks to it, without a network. In a [testing/synctest] bubble, time.Sleep lets entries, leases and
+// locks expire at once. The fake passes the same contract tests as a cluster. It has no collections, topics, scans,
+// eviction, early refresh, pause after failed loads, access control or namespace settings.
+package cachetest
+
+import (
+	"context"
+	"log/slog"
+	"math"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+
+	"cacheservice"
+	pb "cacheservice/v1"
+)
+
+// New returns a client of a new, empty fake. Both are closed when the test ends.
+func New(t testing.TB) *cacheservice.Client {
+	t.Helper()
+	client, err := cacheservice.New(NewServer(t).Config())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { client.Close() })
+	return client
+}
+
+// Server is a fake for tests that need several clients, their own configuration, or an outage.
+type Server struct {
+	listener *bufconn.Listener
+	service  *service
+}
+
+// NewServer starts an empty fake, which stops when the test ends.
+func NewServer(t testing.TB) *Server {
+	s := &Server{bufconn.Listen(1 << 20), &service{store: newStore()}}
+	server := grpc.NewServer(grpc.MaxRecvMsgSize(4 * maxValueBytes))
+	pb.RegisterCacheServiceServer(server, s.service)
+	pb.RegisterClusterServiceServer(server, s.service)
+	go server.Serve(s.listener)
+	t.Cleanup(server.Stop)
+	return s
+}
+
+// Config returns the configuration of a client of this fake.
+func (s *Server) Config() cacheservice.Config {
+	dial := func(ctx context.Context, _ string) (net.Conn, error) { return s.listener.DialContext(ctx) }
+	return cacheservice.Config{
+		Addresses:   []string{"passthrough:///cachetest"},
+		DialOptions: []grpc.DialOption{grpc.WithContextDialer(dial), grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: math.MaxInt64})},
+		Logger:      slog.New(slog.DiscardHandler),
+	}
+}
+
+// SetDown starts or ends an outage, during which calls fail with ErrUnavailable. Entries are kept. As with a real
+// cluster, GetOrLoad takes up to a second to notice the end.
+func (s *Server) SetDown(down bool) { s.service.down.Store(down) }
+
+var errDown = status.Error(codes.Unavailable, "the fake is down")
+
+type service struct {
+	pb.UnimplementedCacheServiceServer
+	pb.UnimplementedClusterServiceServer
+	store *store
+	down  atomic.Bool
+}
+
+func (s *service) Describe(context.Context, *pb.DescribeRequest) (*pb.DescribeResponse, error) {
+	if s.down.Load() {
+		return nil, errDown
+	}
+	return &pb.DescribeResponse{}, nil
+}
+
+func (s *service) Get(ctx context.Context, request *pb.GetRequest) (*pb.GetResponse, error) {
+	if s.down.Load() {
+		return nil, errDown
+	}
+	return s.store.wait(ctx, request), nil
+}
+
+func (s *service) InvalidateTag(_ context.Context, r *pb.InvalidateTagRequest) (*pb.InvalidateTagResponse, error) {
+	if s.down.Load() {
+		return nil, errDown
+	}
+	removed := s.store.invalidate(func(_ string, tags []string) bool { return slices.Contains(tags, r.Tag) })
+	return &pb.InvalidateTagResponse{Removed: removed}, nil
+}
+
+func (s *service) InvalidatePrefix(_ context.Context, r *pb.InvalidatePrefixRequest) (*pb.InvalidatePrefixResponse, error) {
+	if s.down.Load() {
+		return nil, errDown
+	}
+	removed := s.store.invalidate(func(key string, _ []string) bool { return strings.HasPrefix(key, r.Prefix) })
+	return &pb.InvalidatePrefixResponse{Removed: removed}, nil
+}
+
+func (s *service) Exchange(stream pb.CacheService_ExchangeServer) error {
+	if err := stream.SendHeader(metadata.Pairs("cacheservice-clock-ms", strconv.FormatInt(time.Now().UnixMilli(), 10))); err != nil {
+		return err
+	}
+	for {
+		request, err := stream.Recv()
+		if err != nil || s.down.Load() {
+			return nil // Like a node that drains.
+		}
+		if err := stream.Send(s.exchange(request)); err != nil {
+			return err
+		}
+	}
+}
+
+func (s *service) exchange(request *pb.ExchangeRequest) *pb.ExchangeResponse {
+	s.store.Lock()
+	defer s.store.Unlock()
+	response := &pb.ExchangeResponse{BatchId: request.BatchId, ClockMs: uint64(time.Now().UnixMilli())}
+	execute := func(row int, operation *pb.KeyOperation) *pb.KeyResult {
+		result, err := s.store.execute(operation, request.Attempt.GetRequestId()+uint64(row))
+		if err != nil {
+			response.Errors = append(response.Errors, &pb.ExchangeError{Index: uint32(row), Status: status.Convert(err).Proto()})
+		}
+		return result
+	}
+	if request.DeadlineMs != 0 && request.DeadlineMs < response.ClockMs {
+		response.Refused = status.New(codes.DeadlineExceeded, "the batch arrived after its deadline").Proto()
+		return response
+	}
+	switch batch := request.Batch.(type) {
+	case *pb.ExchangeRequest_Get:
+		columns := &pb.GetResultColumns{}
+		for row, key := range batch.Get.Keys {
+			found := s.store.get(key, batch.Get.Lease != nil)
+			columns.Outcomes, columns.Values = append(columns.Outcomes, found.Outcome), append(columns.Values, found.Value)
+			if found.LeaseToken != nil {
+				columns.Leases = append(columns.Leases, &pb.LeaseAt{Index: uint32(row), Token: found.LeaseToken, LeaseMs: found.LeaseMs})
+			}
+		}
+		response.Batch = &pb.ExchangeResponse_Get{Get: columns}
+	case *pb.ExchangeRequest_Set:
+		columns := &pb.SetResultColumns{}
+		for row, key := range batch.Set.Keys {
+			set := &pb.SetRequest{Key: key, Value: batch.Set.Values[row], TtlSeconds: float64(batch.Set.TtlMs[row]) / 1_000}
+			result := execute(row, &pb.KeyOperation{Operation: &pb.KeyOperation_Set{Set: set}})
+			columns.Versions = append(columns.Versions, result.GetSet().GetVersion())
+		}
+		response.Batch = &pb.ExchangeResponse_Set{Set: columns}
+	default:
+		results := &pb.KeyResults{}
+		for row, operation := range request.GetOperations().GetOperations() {
+			results.Results = append(results.Results, execute(row, operation))
+		}
+		response.Batch = &pb.ExchangeResponse_Operations{Operations: results}
+	}
+	return response
+}

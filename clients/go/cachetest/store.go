@@ -1,0 +1,308 @@
+package cachetest
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"math"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "cacheservice/v1"
+)
+
+// The defaults of a node.
+const (
+	maxValueBytes = 8 << 20
+	leaseTTL      = 10 * time.Second
+	absentTTL     = time.Second
+)
+
+// store is a naive model of a node. Only wait and invalidate take the mutex themselves.
+type store struct {
+	sync.Mutex
+	entries   map[string]*entry
+	leases    map[string]*lease
+	completed map[uint64]*pb.KeyResult // By request id.
+	version   uint64
+}
+
+type entry struct {
+	*pb.SetRequest
+	version uint64
+	written time.Time
+	fullAt  time.Time // Of a token bucket.
+}
+
+type lease struct {
+	token         string
+	expires       time.Time
+	invalidations []matcher // Since it was granted. The value's tags are known only when it is stored.
+	ended         chan struct{}
+	result        *pb.GetResponse // For waiting callers, if the load has failed.
+}
+
+type matcher func(key string, tags []string) bool
+
+func newStore() *store {
+	return &store{entries: map[string]*entry{}, leases: map[string]*lease{}, completed: map[uint64]*pb.KeyResult{}, version: 1}
+}
+
+func (s *store) execute(operation *pb.KeyOperation, requestID uint64) (result *pb.KeyResult, err error) {
+	requestID = cmp.Or(cmp.Or(
+		operation.GetSet().GetAttempt(), operation.GetDelete().GetAttempt(), operation.GetTouch().GetAttempt(),
+		operation.GetIncrement().GetAttempt(), operation.GetRateLimit().GetAttempt(),
+	).GetRequestId(), requestID)
+	if result := s.completed[requestID]; result != nil {
+		return result, nil
+	}
+	result = &pb.KeyResult{}
+	if min(operation.GetTouch().GetTtlSeconds(), operation.GetIncrement().GetTtlSeconds()) < 0 {
+		return result, invalid("ttl_seconds must be at least 0")
+	}
+	switch o := operation.Operation.(type) {
+	case *pb.KeyOperation_Get:
+		return &pb.KeyResult{Result: &pb.KeyResult_Get{Get: s.get(o.Get.Key, false)}}, nil
+	case *pb.KeyOperation_Set:
+		result.Result, err = s.set(o.Set)
+	case *pb.KeyOperation_Delete:
+		result.Result, err = s.delete(o.Delete)
+	case *pb.KeyOperation_Touch:
+		result.Result = s.touch(o.Touch)
+	case *pb.KeyOperation_Increment:
+		result.Result, err = s.increment(o.Increment)
+	case *pb.KeyOperation_RateLimit:
+		result.Result, err = s.rateLimit(o.RateLimit)
+	case *pb.KeyOperation_Release:
+		result.Result = s.release(o.Release)
+	case *pb.KeyOperation_Renew:
+		held := s.held(o.Renew.Key, o.Renew.LeaseToken)
+		if result.Result = (&pb.KeyResult_Renewed{Renewed: held != nil}); held != nil {
+			held.expires = time.Now().Add(leaseTTL)
+		}
+	default:
+		err = status.Error(codes.Unimplemented, "the fake has no collections")
+	}
+	if err != nil {
+		return &pb.KeyResult{}, err
+	}
+	s.completed[requestID] = result
+	return result, nil
+}
+
+// read describes the entry, which may be nil.
+func (e *entry) read(loadFailed bool) *pb.GetResponse {
+	if e != nil {
+		found := &pb.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_HIT, Value: e.Value, Version: e.version}
+		switch left := e.TtlSeconds - time.Since(e.written).Seconds(); {
+		case e.TtlSeconds == 0 || left > 0:
+			if found.TtlSeconds = max(0, left); e.Absent {
+				found.Outcome = pb.GetOutcome_GET_OUTCOME_ABSENT
+			}
+			return found
+		case -left < e.StaleSeconds || loadFailed && -left < e.StaleIfErrorSeconds:
+			found.Outcome = pb.GetOutcome_GET_OUTCOME_STALE
+			return found
+		}
+	}
+	return &pb.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_MISS}
+}
+
+// live returns the key's entry if it has a value that is served, or nil.
+func (s *store) live(key string) *entry {
+	if e := s.entries[key]; e.read(false).Version != 0 && !e.Absent {
+		return e
+	}
+	return nil
+}
+
+func (s *store) get(key string, wantsLease bool) *pb.GetResponse {
+	found, current := s.entries[key].read(false), s.leases[key]
+	due := found.Outcome == pb.GetOutcome_GET_OUTCOME_MISS || found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE
+	if wantsLease && due && (current == nil || time.Now().After(current.expires)) {
+		s.endLease(key)
+		s.leases[key] = &lease{token: rand.Text(), expires: time.Now().Add(leaseTTL), ended: make(chan struct{})}
+		found.LeaseToken, found.LeaseMs = []byte(s.leases[key].token), uint32(leaseTTL.Milliseconds())
+	}
+	return found
+}
+
+func (s *store) wait(ctx context.Context, request *pb.GetRequest) *pb.GetResponse {
+	for timeout := time.After(time.Duration(request.Lease.GetWaitMs()) * time.Millisecond); ; {
+		s.Lock()
+		found := s.get(request.Key, request.Lease != nil)
+		current := s.leases[request.Key]
+		s.Unlock()
+		if found.Outcome != pb.GetOutcome_GET_OUTCOME_MISS || found.LeaseToken != nil || current == nil {
+			return found
+		}
+		select {
+		case <-current.ended:
+			if current.result != nil {
+				return current.result
+			}
+		case <-timeout:
+			return found
+		case <-ctx.Done():
+			return found
+		}
+	}
+}
+
+func (s *store) held(key string, token []byte) *lease {
+	if current := s.leases[key]; current != nil && current.token == string(token) {
+		return current
+	}
+	return nil
+}
+
+func (s *store) endLease(key string) {
+	if current := s.leases[key]; current != nil {
+		close(current.ended)
+		delete(s.leases, key)
+	}
+}
+
+func (s *store) release(r *pb.ReleaseLeaseRequest) *pb.KeyResult_Release {
+	response := &pb.ReleaseLeaseResponse{}
+	if found := s.entries[r.Key].read(r.Error != ""); found.Version != 0 {
+		response.Fallback = found
+	}
+	if held := s.held(r.Key, r.LeaseToken); held != nil {
+		if r.Error != "" {
+			held.result = s.entries[r.Key].read(true)
+			held.result.LoadFailure = &pb.LoadFailure{Error: r.Error}
+		}
+		s.endLease(r.Key)
+	}
+	return &pb.KeyResult_Release{Release: response}
+}
+
+func (s *store) put(r *pb.SetRequest) *entry {
+	s.endLease(r.Key)
+	s.version++
+	s.entries[r.Key] = &entry{SetRequest: r, version: s.version, written: time.Now()}
+	return s.entries[r.Key]
+}
+
+func (s *store) set(r *pb.SetRequest) (*pb.KeyResult_Set, error) {
+	response := &pb.SetResponse{Outcome: pb.SetOutcome_SET_OUTCOME_NOT_STORED}
+	version, held := s.live(r.Key).read(false).Version, s.held(r.Key, r.LeaseToken)
+	_, compares := r.Condition.(*pb.SetRequest_IfVersion)
+	switch {
+	case len(r.Value) > maxValueBytes:
+		return nil, invalid("value must be at most 8 MiB")
+	case compares && r.GetIfVersion() == 0:
+		return nil, invalid("if_version must not be 0")
+	case r.GetIfAbsent() && version != 0, r.GetIfPresent() && version == 0, compares && r.GetIfVersion() != version:
+		response.Reason = pb.NotStoredReason_NOT_STORED_REASON_CONDITION
+	case r.LeaseToken != nil && (held == nil || slices.ContainsFunc(held.invalidations, func(m matcher) bool { return m(r.Key, r.Tags) })):
+		response.Reason = pb.NotStoredReason_NOT_STORED_REASON_LEASE_VOID
+	default:
+		if r.Absent {
+			r.TtlSeconds = cmp.Or(r.TtlSeconds, absentTTL.Seconds())
+		}
+		response.Outcome, response.Version = pb.SetOutcome_SET_OUTCOME_STORED, s.put(r).version
+	}
+	if held != nil {
+		s.endLease(r.Key)
+	}
+	return &pb.KeyResult_Set{Set: response}, nil
+}
+
+func (s *store) delete(r *pb.DeleteRequest) (*pb.KeyResult_Delete, error) {
+	outcome, version := pb.DeleteOutcome_DELETE_OUTCOME_DELETED, s.live(r.Key).read(false).Version
+	switch {
+	case r.IfVersion == nil || version != 0 && *r.IfVersion == version:
+		delete(s.entries, r.Key)
+		s.endLease(r.Key)
+	case *r.IfVersion == 0:
+		return nil, invalid("if_version must not be 0")
+	default:
+		outcome = pb.DeleteOutcome_DELETE_OUTCOME_CONFLICT
+	}
+	if version == 0 {
+		outcome = pb.DeleteOutcome_DELETE_OUTCOME_NOT_FOUND
+	}
+	return &pb.KeyResult_Delete{Delete: &pb.DeleteResponse{Outcome: outcome}}, nil
+}
+
+func (s *store) touch(r *pb.TouchRequest) *pb.KeyResult_Touch {
+	response := &pb.TouchResponse{Outcome: pb.TouchOutcome_TOUCH_OUTCOME_NOT_FOUND}
+	if e := s.live(r.Key); e != nil {
+		e.TtlSeconds = r.TtlSeconds
+		response.Outcome, response.Version = pb.TouchOutcome_TOUCH_OUTCOME_TOUCHED, s.put(e.SetRequest).version
+	}
+	return &pb.KeyResult_Touch{Touch: response}
+}
+
+func (s *store) increment(r *pb.IncrementRequest) (_ *pb.KeyResult_Increment, err error) {
+	count, next := r.Initial, &pb.SetRequest{Key: r.Key, TtlSeconds: r.TtlSeconds}
+	if e := s.live(r.Key); e != nil {
+		if count, err = strconv.ParseInt(string(e.Value), 10, 64); err != nil {
+			return nil, failure(codes.FailedPrecondition, "NOT_A_COUNTER", "the value is not a decimal int64")
+		}
+		next.TtlSeconds, next.Tags = cmp.Or(e.read(false).TtlSeconds, r.TtlSeconds), e.Tags
+	}
+	sum := count + r.Delta
+	if sum < count != (r.Delta < 0) {
+		return nil, failure(codes.FailedPrecondition, "COUNTER_OVERFLOW", "the sum is beyond int64")
+	}
+	next.Value = strconv.AppendInt(nil, sum, 10)
+	return &pb.KeyResult_Increment{Increment: &pb.IncrementResponse{Value: sum, Version: s.put(next).version}}, nil
+}
+
+func (s *store) rateLimit(r *pb.RateLimitRequest) (*pb.KeyResult_RateLimit, error) {
+	if r.Limit == 0 || r.PeriodSeconds <= 0 || r.GetCost() > r.GetBurst() {
+		return nil, invalid("limit and period_seconds must be above 0, and cost at most burst")
+	}
+	now, perToken := time.Now(), max(1, time.Duration(math.Round(r.PeriodSeconds*1e9))/time.Duration(r.Limit))
+	size, cost, used := perToken*time.Duration(r.GetBurst()), perToken*time.Duration(r.GetCost()), time.Duration(0)
+	if e := s.live(r.Key); e != nil {
+		if e.fullAt.IsZero() {
+			return nil, failure(codes.FailedPrecondition, "WRONG_KIND", "the entry is not a token bucket")
+		}
+		used = min(size, max(0, e.fullAt.Sub(now)))
+	}
+	response := &pb.RateLimitResponse{Allowed: used+cost <= size, RetryAfterSeconds: max(0, used+cost-size).Seconds()}
+	if response.Allowed && cost > 0 {
+		used += cost
+		s.put(&pb.SetRequest{Key: r.Key, TtlSeconds: used.Seconds()}).fullAt = now.Add(used)
+	}
+	response.Remaining, response.ResetAfterSeconds = uint32((size-used)/perToken), used.Seconds()
+	return &pb.KeyResult_RateLimit{RateLimit: response}, nil
+}
+
+func (s *store) invalidate(matches matcher) (removed uint64) {
+	s.Lock()
+	defer s.Unlock()
+	for key, e := range s.entries {
+		if matches(key, e.Tags) {
+			if e.read(true).Version != 0 {
+				removed++
+			}
+			delete(s.entries, key)
+		}
+	}
+	for key, current := range s.leases {
+		if current.invalidations = append(current.invalidations, matches); matches(key, nil) {
+			s.endLease(key)
+		}
+	}
+	return removed
+}
+
+func invalid(message string) error {
+	return failure(codes.InvalidArgument, "INVALID_ARGUMENT", message)
+}
+
+func failure(code codes.Code, reason, message string) error {
+	s, _ := status.New(code, message).WithDetails(&errdetails.ErrorInfo{Reason: reason, Domain: "cacheservice"})
+	return s.Err()
+}

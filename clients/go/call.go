@@ -1,0 +1,276 @@
+package cacheservice
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	pb "cacheservice/v1"
+)
+
+const (
+	maxKeyBytes  = 1_024
+	minAttempt   = 100 * time.Millisecond
+	firstAttempt = 750 * time.Millisecond
+	maxAttempt   = 10 * time.Second // Nodes keep the completion record of a retry for as long.
+)
+
+// call is one operation on one key, through all its attempts.
+type call struct {
+	key       string
+	operation *pb.KeyOperation // Nil for reads in columns.
+	attempt   **pb.Attempt     // The operation's field, if it is a write.
+	kind      batchKind
+	once      bool // The write is not idempotent, so its caller must learn whether it was executed.
+	finished  bool
+
+	batch   *batch // Of the last attempt.
+	row     int
+	err     error
+	tried   []*node
+	retry   *retry    // Set once an attempt of a write may have been executed.
+	expires time.Time // When the last such attempt expires.
+}
+
+func (c *call) result() *pb.KeyResult { return c.batch.response.GetOperations().Results[c.row] }
+
+// attemptTimeout leaves half of the remaining time for failover. Its limit grows with the time that the call has spent,
+// so that a frozen node is left early, and a slow network still gets through.
+func attemptTimeout(spent, remaining time.Duration) time.Duration {
+	return max(minAttempt, min(remaining/2, firstAttempt+spent, maxAttempt))
+}
+
+// backoff returns the pause after a failed attempt, counted from 0: about 2 ms, doubling to at most 128 ms.
+func backoff(attempt int) time.Duration {
+	half := time.Millisecond << min(attempt, 6)
+	return half + rand.N(half)
+}
+
+// execute runs the calls concurrently, each until it has a result or an error, and returns the first error.
+func (c *cluster) execute(ctx context.Context, calls ...*call) error {
+	began := time.Now()
+	deadline, ok := ctx.Deadline()
+	if !ok || deadline.Sub(began) > c.timeout {
+		var cancel context.CancelFunc
+		deadline = began.Add(c.timeout)
+		ctx, cancel = context.WithDeadline(ctx, deadline)
+		defer cancel()
+	}
+	for _, call := range calls {
+		if call.err = checkText("key", call.key, maxKeyBytes); call.err == nil && call.attempt != nil {
+			call.err = c.abandoned.waitForKey(ctx, call.key)
+		}
+		call.finished = call.err != nil
+	}
+	parent := traceparent(ctx)
+	for round, now := 0, began; c.interrupted(ctx) == nil; round, now = round+1, time.Now() {
+		timeout := attemptTimeout(now.Sub(began), deadline.Sub(now))
+		for _, call := range calls {
+			if !call.finished {
+				if err := c.pick(call.key, call.tried).enqueue(call, timeout, deadline, parent); err != nil {
+					call.err = err
+				}
+			}
+		}
+		finished := true
+		for _, call := range calls {
+			if !call.finished && call.batch != nil && await(ctx, call.batch.done) {
+				c.evaluate(call, now)
+			}
+			finished = finished && call.finished
+		}
+		if finished || !sleep(ctx, backoff(round)) {
+			break
+		}
+	}
+	var first error
+	for _, call := range calls {
+		if !call.finished || call.err != nil {
+			c.giveUp(call, c.interrupted(ctx))
+		}
+		if call.attempt != nil {
+			c.loads.forget(call.key)
+		}
+		if first == nil {
+			first = call.err
+		}
+	}
+	return first
+}
+
+func (c *cluster) interrupted(ctx context.Context) error {
+	if c.life.Err() != nil {
+		return ErrClosed
+	}
+	return ctx.Err()
+}
+
+// evaluate finishes a call whose batch is done, or prepares its next attempt.
+func (c *cluster) evaluate(call *call, enqueued time.Time) {
+	b := call.batch
+	if call.err = b.errorAt(call.row); call.err == nil {
+		call.finished = true
+		return
+	}
+	call.batch = nil
+	c.releaseUnused(b, call.row)
+	if call.attempt != nil && b.isInDoubt(call.row) {
+		call.expires = later(call.expires, b.expires)
+		if call.retry == nil {
+			call.retry = &retry{&pb.Attempt{RequestId: b.requestID + uint64(call.row)}, enqueued}
+			call.kind, *call.attempt = operations, call.retry.attempt
+		}
+	}
+	inDoubt := call.once && call.retry != nil
+	switch {
+	case isResend(call.err), errors.Is(call.err, errAnswerTooLarge) && len(b.keys) > 1:
+	case isTransient(call.err), inDoubt && errors.Is(call.err, ErrOverloaded):
+		call.tried = append(call.tried, b.node)
+		call.finished = !inDoubt && c.isDown() && c.life.Err() == nil
+	default:
+		call.finished = true
+	}
+}
+
+// giveUp sets the final error of a failed or interrupted call, and looks after its attempts that are still alive.
+func (c *cluster) giveUp(call *call, interruption error) {
+	b, row, expires := call.batch, call.row, call.expires
+	mayExecute := call.attempt != nil && (b != nil || call.retry != nil)
+	if !call.finished {
+		call.err = withLastError(interruption, call.err)
+		if mayExecute && call.once {
+			call.err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, call.err)
+		}
+	}
+	switch {
+	case mayExecute:
+		c.abandoned.add(&c.abandoned.keys, call.key, func() {
+			if b != nil && await(c.life, b.done) && b.isInDoubt(row) {
+				sleep(c.life, time.Until(b.expires))
+			}
+			sleep(c.life, time.Until(expires))
+		})
+	case b != nil && b.kind == leasedGetColumns:
+		go func() {
+			<-b.done
+			c.releaseUnused(b, row)
+		}()
+	}
+}
+
+// releaseUnused releases a lease that no caller gets, so that others need not wait for its expiry.
+func (c *cluster) releaseUnused(b *batch, row int) {
+	if lease := atRow(b.response.GetGet().GetLeases(), row); lease != nil {
+		go c.release(c.life, b.keys[row], lease.Token, "")
+	}
+}
+
+// unary makes an idempotent call with failover. The node may hold each attempt for the time wait.
+func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc func(context.Context, *node) error) error {
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, c.timeout+wait)
+	defer cancel()
+	deadline, _ := ctx.Deadline()
+	if parent := traceparent(ctx); parent != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", parent)
+	}
+	var err error
+	for tried := []*node(nil); c.interrupted(ctx) == nil; sleep(ctx, backoff(len(tried))) {
+		n := c.pick(key, tried)
+		attempt, cancel := context.WithTimeout(n.outgoing(ctx), wait+attemptTimeout(time.Since(began), time.Until(deadline)))
+		failure := rpc(attempt, n)
+		cancel()
+		if failure == nil {
+			return nil
+		}
+		n.observeError(ctx, failure)
+		if c.interrupted(ctx) != nil {
+			break
+		}
+		if err, tried = fromStatus(status.Convert(failure)), append(tried, n); !isTransient(err) || c.isDown() {
+			return err
+		}
+	}
+	return withLastError(c.interrupted(ctx), err)
+}
+
+// invalidate runs an invalidation that may affect all keys with the prefix. It has no request id, so later writes
+// wait until each attempt without a response has expired.
+func (c *cluster) invalidate(ctx context.Context, prefix string, rpc func(context.Context, pb.CacheServiceClient) error) error {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	defer c.loads.forgetPrefix(prefix)
+	if err := c.abandoned.waitForPrefix(ctx, prefix); err != nil {
+		return err
+	}
+	return c.unary(ctx, prefix, 0, func(ctx context.Context, n *node) error {
+		expires, _ := ctx.Deadline()
+		deadlines := map[string]string{} // By clock: behind a load balancer, each call may reach another node.
+		for header := "unknown"; ; header = strings.Join(slices.Collect(maps.Values(deadlines)), ",") {
+			err := rpc(metadata.AppendToOutgoingContext(ctx, "cacheservice-deadline", header), pb.NewCacheServiceClient(n.conn))
+			if err == nil {
+				return nil
+			}
+			refusal := fromStatus(status.Convert(err))
+			ms, noReading := strconv.ParseUint(refusal.Metadata["clock_ms"], 10, 63)
+			if noReading != nil {
+				if len(deadlines) > 0 && isTransient(refusal) {
+					c.abandoned.add(&c.abandoned.prefixes, prefix, func() { sleep(c.life, time.Until(expires)) })
+				}
+				return err
+			}
+			id := refusal.Metadata["clock_id"]
+			deadlines[id] = fmt.Sprintf("%s=%d", id, clock{ms, time.Now()}.at(expires))
+		}
+	})
+}
+
+func withLastError(interruption, last error) error {
+	if last == nil {
+		return interruption
+	}
+	return fmt.Errorf("%w (last attempt: %w)", interruption, last)
+}
+
+// await returns false if ctx ends before done is closed.
+func await(ctx context.Context, done <-chan struct{}) bool {
+	select {
+	case <-done:
+		return true
+	case <-ctx.Done():
+	}
+	select {
+	case <-done:
+		return true
+	default:
+		return false
+	}
+}
+
+// atRow returns the element of a sparse column, or nil.
+func atRow[T interface{ GetIndex() uint32 }](column []T, row int) (none T) {
+	for _, element := range column {
+		if int(element.GetIndex()) == row {
+			return element
+		}
+	}
+	return none
+}
+
+// checkText keeps text out of a batch that would make protobuf refuse all of it.
+func checkText(field, text string, maxBytes int) error {
+	if text == "" || len(text) > maxBytes || !utf8.ValidString(text) {
+		return invalid(field, fmt.Sprintf("1 to %d bytes of UTF-8", maxBytes), text)
+	}
+	return nil
+}

@@ -1,0 +1,220 @@
+// Package cacheservice is the Go client of cacheservice, a distributed cache.
+//
+// Create one [Client] for the process, and a [Cache] for each type of value. [Cache.GetOrLoad] loads a missing value
+// once across all goroutines, processes and languages.
+//
+// Concurrent calls are batched, sent to the nodes that own their keys, and retried on other nodes within their
+// deadline. Increments, rate limits and conditional writes are executed exactly once, or fail with
+// [ErrOutcomeUnknown]. A write that was cancelled or timed out may still happen, but never after a later write or
+// invalidation of its key by the same client. Keys are 1 to 1,024 bytes of UTF-8.
+//
+// A call whose context has a sampled OpenTelemetry span records a child span, which the nodes continue.
+package cacheservice
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"log/slog"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	grpcbackoff "google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+
+	pb "cacheservice/v1"
+)
+
+// Config has the settings of a client. Only Addresses is required.
+type Config struct {
+	// Addresses has HOST:PORT of some nodes, or of a load balancer. The client discovers the other nodes.
+	Addresses []string
+	// Timeout limits each call with its retries, unless its context ends earlier. The default is 3 seconds.
+	Timeout time.Duration
+	// LoadTimeout limits a Loader, and the wait for that of another process. The default is one minute.
+	LoadTimeout time.Duration
+	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Either all clients of a key
+	// have it on, with any threshold, or none.
+	CompressAbove int
+	// TLS turns TLS on. Set its ServerName if the certificates do not contain the addresses that nodes advertise.
+	TLS *tls.Config
+	// Token returns the bearer token. It is called for each new stream or unary call, so tokens can rotate. It needs TLS.
+	Token func(context.Context) (string, error)
+	// Logger gets the failures that no caller sees, such as an unreachable node. The default is slog.Default().
+	Logger *slog.Logger
+	// DialOptions are applied after the client's own.
+	DialOptions []grpc.DialOption
+}
+
+// Client is a connection to a cluster, and a [Cache] of plain bytes. It is safe for concurrent use.
+type Client struct {
+	Cache[[]byte]
+	cluster       *cluster
+	compressAbove int
+	close         func()
+}
+
+// New returns a client. It connects in the background, so it fails only for an invalid configuration.
+func New(config Config) (*Client, error) {
+	switch {
+	case len(config.Addresses) == 0 || slices.Contains(config.Addresses, ""):
+		return nil, invalid("Addresses", "one or more HOST:PORT", config.Addresses)
+	case config.Timeout < 0:
+		return nil, invalid("Timeout", "at least 0", config.Timeout)
+	case config.LoadTimeout < 0:
+		return nil, invalid("LoadTimeout", "at least 0", config.LoadTimeout)
+	case config.CompressAbove < 0:
+		return nil, invalid("CompressAbove", "at least 0", config.CompressAbove)
+	case config.Token != nil && config.TLS == nil:
+		return nil, invalid("TLS", "set if there is a Token", "nil")
+	}
+	life, disconnect := context.WithCancel(context.Background())
+	nodes := &cluster{
+		life:     life,
+		seeds:    slices.Clone(config.Addresses),
+		dial:     dialOptions(config),
+		timeout:  cmp.Or(config.Timeout, 3*time.Second),
+		log:      cmp.Or(config.Logger, slog.Default()),
+		outdated: make(chan *node, 1),
+	}
+	nodes.view.Store(&view{})
+	if err := nodes.adopt(nil); err != nil {
+		disconnect()
+		return nil, err
+	}
+	nodes.refreshFrom(nodes.pick("", nil))
+	go nodes.followTopology()
+	nodes.loads = newLoads(nodes, cmp.Or(config.LoadTimeout, time.Minute))
+	c := &Client{cluster: nodes, compressAbove: config.CompressAbove}
+	c.Cache = WithCodec(c, plainBytes{})
+	c.close = sync.OnceFunc(func() {
+		nodes.loads.close()
+		disconnect()
+	})
+	return c, nil
+}
+
+func dialOptions(config Config) []grpc.DialOption {
+	transport := insecure.NewCredentials()
+	if config.TLS != nil {
+		transport = credentials.NewTLS(config.TLS)
+	}
+	// gRPC's own pauses grow to two minutes.
+	pauses := grpcbackoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}
+	options := []grpc.DialOption{
+		grpc.WithTransportCredentials(transport),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: pauses, MinConnectTimeout: 5 * time.Second}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1 << 30)),
+		grpc.WithDisableServiceConfig(),
+		// Dynamic windows would cost a PING for each batch.
+		grpc.WithStaticStreamWindowSize(8 << 20),
+		grpc.WithStaticConnWindowSize(32 << 20),
+	}
+	if config.Token != nil {
+		options = append(options, grpc.WithPerRPCCredentials(bearer(config.Token)))
+	}
+	return append(options, config.DialOptions...)
+}
+
+type bearer func(context.Context) (string, error)
+
+func (bearer) RequireTransportSecurity() bool { return true }
+
+func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
+	token, err := b(ctx)
+	return map[string]string{"authorization": "Bearer " + token}, err
+}
+
+// Close cancels running loaders, releases their leases, and disconnects. Calls in flight and later ones fail with
+// [ErrClosed]. Locks that are still held are lost, and their entries expire. The error is always nil.
+func (c *Client) Close() error {
+	c.close()
+	return nil
+}
+
+// Conn returns the client's connections for the stubs in cacheservice/v1, such as those of collections and topics.
+// A call goes to its key's primary, or to another node that works. It is a plain gRPC call: it has no default timeout,
+// is not retried, and is not ordered after abandoned writes.
+func (c *Client) Conn() grpc.ClientConnInterface { return c.cluster }
+
+// Increment adds delta to a counter, which starts at 0, and returns the sum. A counter without a time to live gets
+// ttl; 0 is the namespace's default. It fails with [ErrNotACounter] if the value is not a decimal int64.
+func (c *Client) Increment(ctx context.Context, key string, delta int64, ttl time.Duration) (sum int64, err error) {
+	ctx, span := startSpan(ctx, "incr")
+	defer span.end(&err)
+	request := &pb.IncrementRequest{Key: key, Delta: delta, TtlSeconds: seconds(ttl)}
+	call := call{key: key, attempt: &request.Attempt, once: true}
+	call.operation = &pb.KeyOperation{Operation: &pb.KeyOperation_Increment{Increment: request}}
+	result, err := c.cluster.run(ctx, &call)
+	return result.GetIncrement().GetValue(), err
+}
+
+// Limit describes a token bucket that starts full, and refills evenly.
+type Limit struct {
+	Rate   int           // Tokens per Period, at least 1.
+	Period time.Duration // One millisecond to ten years.
+	Burst  int           // The size of the bucket. The default is Rate.
+}
+
+// Decision is the result of [Client.RateLimit].
+type Decision struct {
+	Allowed    bool
+	Remaining  int           // Tokens left in the bucket.
+	RetryAfter time.Duration // Until the same request is allowed; 0 if it was.
+	ResetAfter time.Duration // Until the bucket is full.
+}
+
+// RateLimit atomically takes cost tokens from the key's bucket if it has enough. A cost of 0 only reads the bucket.
+func (c *Client) RateLimit(ctx context.Context, key string, limit Limit, cost int) (_ Decision, err error) {
+	ctx, span := startSpan(ctx, "rate_limit")
+	defer span.end(&err)
+	if max(uint64(limit.Rate), uint64(limit.Burst), uint64(cost)) > math.MaxUint32 {
+		return Decision{}, invalid("Rate, Burst and cost", "0 to 4294967295", []int{limit.Rate, limit.Burst, cost})
+	}
+	request := &pb.RateLimitRequest{
+		Key: key, Limit: uint32(limit.Rate), PeriodSeconds: seconds(limit.Period),
+		Burst: new(uint32(cmp.Or(limit.Burst, limit.Rate))), Cost: new(uint32(cost)),
+	}
+	call := call{key: key, attempt: &request.Attempt, once: true}
+	call.operation = &pb.KeyOperation{Operation: &pb.KeyOperation_RateLimit{RateLimit: request}}
+	result, err := c.cluster.run(ctx, &call)
+	r := result.GetRateLimit()
+	return Decision{r.GetAllowed(), int(r.GetRemaining()), duration(r.GetRetryAfterSeconds()), duration(r.GetResetAfterSeconds())}, err
+}
+
+// InvalidateTag removes all entries that were written with the tag. It returns how many the last attempt removed.
+func (c *Client) InvalidateTag(ctx context.Context, tag string) (removed int, err error) {
+	ctx, span := startSpan(ctx, "invalidate_tag")
+	defer span.end(&err)
+	if err := checkText("tag", tag, maxTagBytes); err != nil {
+		return 0, err
+	}
+	err = c.cluster.invalidate(ctx, "", func(ctx context.Context, stub pb.CacheServiceClient) error {
+		response, err := stub.InvalidateTag(ctx, &pb.InvalidateTagRequest{Tag: tag})
+		removed = int(response.GetRemoved())
+		return err
+	})
+	return removed, err
+}
+
+// InvalidatePrefix removes all entries whose keys start with the prefix, which must not be empty. It returns how many
+// the last attempt removed.
+func (c *Client) InvalidatePrefix(ctx context.Context, prefix string) (removed int, err error) {
+	ctx, span := startSpan(ctx, "invalidate_prefix")
+	defer span.end(&err)
+	if err := checkText("prefix", prefix, maxKeyBytes); err != nil {
+		return 0, err
+	}
+	err = c.cluster.invalidate(ctx, prefix, func(ctx context.Context, stub pb.CacheServiceClient) error {
+		response, err := stub.InvalidatePrefix(ctx, &pb.InvalidatePrefixRequest{Prefix: prefix})
+		removed = int(response.GetRemoved())
+		return err
+	})
+	return removed, err
+}

@@ -1,0 +1,258 @@
+package cacheservice
+
+import (
+	"context"
+	"log/slog"
+	"net/url"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"cacheservice/internal/ring"
+	pb "cacheservice/v1"
+)
+
+const (
+	refreshPause = 250 * time.Millisecond // Between requests for the topology.
+	probePause   = time.Second            // Between probes of a node. A node that has failed is avoided for as long.
+)
+
+// cluster routes calls to nodes, and follows the topology.
+type cluster struct {
+	life      context.Context
+	seeds     []string
+	dial      []grpc.DialOption
+	timeout   time.Duration
+	log       *slog.Logger
+	view      atomic.Pointer[view]
+	outdated  chan *node // Requests a new topology from this node.
+	abandoned abandoned
+	loads     *loads
+}
+
+// view is an immutable snapshot of the topology.
+type view struct {
+	ring  ring.Ring
+	epoch uint64
+	nodes []*node // The ring's members in their order, then the seeds and the members that are said to be dead.
+}
+
+// node is the connection to one address.
+type node struct {
+	cluster   *cluster
+	address   string
+	conn      *grpc.ClientConn
+	life      context.Context
+	close     context.CancelFunc
+	clusterID atomic.Value // A string. Unset unless this is a member: a load balancer may lead to another cluster.
+	avoided   atomic.Bool  // A call has failed, and no probe has succeeded since.
+	down      atomic.Bool  // The last probe has failed too.
+	queues    [batchKinds]queue
+}
+
+// pick returns the key's primary, or else the next node that works and has not been tried. Any node serves any key.
+func (c *cluster) pick(key string, tried []*node) *node {
+	v := c.view.Load()
+	usable := func(n *node) bool { return !n.avoided.Load() && !slices.Contains(tried, n) }
+	if i := slices.IndexFunc(v.nodes, usable); i >= 0 {
+		if i < len(v.ring.Members)-1 { // There is a choice among members.
+			i = max(i, v.ring.Find(key, func(member int) bool { return usable(v.nodes[member]) }))
+		}
+		return v.nodes[i]
+	}
+	// Take turns, but give a node that is avoided, and may be frozen, one turn for every four of the others.
+	cost := func(n *node) int {
+		turns := 1
+		for _, each := range tried {
+			if each == n {
+				turns++
+			}
+		}
+		switch {
+		case n.down.Load():
+			return 16 * turns
+		case n.avoided.Load():
+			return 4 * turns
+		}
+		return turns
+	}
+	return slices.MinFunc(v.nodes, func(a, b *node) int { return cost(a) - cost(b) })
+}
+
+// isDown reports whether all nodes have failed their probes.
+func (c *cluster) isDown() bool {
+	return !slices.ContainsFunc(c.view.Load().nodes, func(n *node) bool { return !n.down.Load() })
+}
+
+func (c *cluster) refreshFrom(n *node) {
+	select {
+	case c.outdated <- n:
+	default:
+	}
+}
+
+// followTopology serves refreshFrom until the client is closed.
+func (c *cluster) followTopology() {
+	for {
+		select {
+		case <-c.life.Done():
+			return
+		case n := <-c.outdated:
+			topology, err := n.describe()
+			if err == nil {
+				err = c.adopt(topology)
+			}
+			if err != nil {
+				c.log.Debug("cacheservice: could not refresh the topology", "address", n.address, "error", err)
+			}
+			sleep(c.life, refreshPause)
+		}
+	}
+}
+
+// adopt switches to a topology. With nil, it connects to the seeds.
+func (c *cluster) adopt(topology *pb.Topology) error {
+	old, next := c.view.Load(), &view{ring: ring.New(topology), epoch: topology.GetRingEpoch()}
+	if topology != nil && len(next.ring.Members) == 0 {
+		return errNotReady
+	}
+	var addresses []string
+	for _, member := range next.ring.Members {
+		addresses = append(addresses, member.Address)
+	}
+	addresses = append(addresses, c.seeds...)
+	for _, member := range topology.GetMembers() {
+		if member.State == pb.MemberState_MEMBER_STATE_DEAD { // It may be serving behind a partition.
+			addresses = append(addresses, member.Address)
+		}
+	}
+	known := map[string]*node{}
+	for _, n := range old.nodes {
+		known[n.address] = n
+	}
+	defer func() {
+		for _, n := range known {
+			if !slices.Contains(c.view.Load().nodes, n) {
+				time.AfterFunc(c.timeout, n.close) // Calls in flight may finish.
+			}
+		}
+	}()
+	for i, address := range addresses {
+		if known[address] == nil {
+			n, err := c.connect(address)
+			if err != nil {
+				return err
+			}
+			known[address] = n
+		}
+		if i < len(next.ring.Members) || !slices.Contains(c.seeds, address) {
+			known[address].clusterID.Store(url.PathEscape(topology.ClusterId))
+		}
+		next.nodes = append(next.nodes, known[address])
+	}
+	c.view.Store(next)
+	return nil
+}
+
+func (c *cluster) connect(address string) (*node, error) {
+	conn, err := grpc.NewClient(address, c.dial...)
+	if err != nil {
+		return nil, err
+	}
+	n := &node{cluster: c, address: address, conn: conn}
+	n.life, n.close = context.WithCancel(c.life)
+	context.AfterFunc(n.life, func() { conn.Close() })
+	return n, nil
+}
+
+// outgoing adds the header with which a node of another cluster refuses calls, if it has taken over the address.
+func (n *node) outgoing(ctx context.Context) context.Context {
+	if id, ok := n.clusterID.Load().(string); ok {
+		return metadata.AppendToOutgoingContext(ctx, "cacheservice-cluster", id)
+	}
+	return ctx
+}
+
+func (n *node) describe() (*pb.Topology, error) {
+	ctx, cancel := context.WithTimeout(n.outgoing(n.life), n.cluster.timeout)
+	defer cancel()
+	response, err := pb.NewClusterServiceClient(n.conn).Describe(ctx, &pb.DescribeRequest{})
+	if err != nil {
+		return nil, fromStatus(status.Convert(err))
+	}
+	return response.Topology, nil
+}
+
+// avoid sends calls to other nodes until this one has responded to a probe.
+func (n *node) avoid() {
+	if n.avoided.Swap(true) {
+		return
+	}
+	go func() {
+		for {
+			_, err := n.describe()
+			down := isTransient(err)
+			if wasDown := n.down.Swap(down); down && !wasDown && n.life.Err() == nil {
+				n.cluster.log.Warn("cacheservice: node is unreachable", "address", n.address, "error", err)
+			}
+			if !sleep(n.life, probePause) || !down {
+				n.avoided.Store(false)
+				return
+			}
+			n.cluster.refreshFrom(n.cluster.pick("", nil)) // A new address does not change the ring's epoch.
+		}
+	}()
+}
+
+// Invoke implements [grpc.ClientConnInterface].
+func (c *cluster) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	key := method
+	if keyed, ok := request.(interface{ GetKey() string }); ok {
+		key = keyed.GetKey()
+	}
+	n := c.pick(key, nil)
+	err := n.conn.Invoke(n.outgoing(ctx), method, request, response, options...)
+	if routed, ok := response.(interface{ GetRingEpoch() uint64 }); ok && err == nil {
+		n.observeEpoch(routed.GetRingEpoch())
+	}
+	n.observeError(ctx, err)
+	return err
+}
+
+// NewStream implements [grpc.ClientConnInterface].
+func (c *cluster) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	n := c.pick(method, nil)
+	stream, err := n.conn.NewStream(n.outgoing(ctx), desc, method, options...)
+	n.observeError(ctx, err)
+	return stream, err
+}
+
+func (n *node) observeEpoch(epoch uint64) {
+	if epoch != n.cluster.view.Load().epoch && !n.avoided.Load() {
+		n.cluster.refreshFrom(n)
+	}
+}
+
+// observeError avoids the node if it is to blame for the error of a stub.
+func (n *node) observeError(ctx context.Context, err error) {
+	if err != nil && ctx.Err() != context.Canceled {
+		if e := fromStatus(status.Convert(err)); isCutOff(e) || isTransient(e) && e.Reason == "" {
+			n.avoid()
+		}
+	}
+}
+
+// sleep returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}

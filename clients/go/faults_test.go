@@ -1,0 +1,232 @@
+package cacheservice_test
+
+import (
+	"context"
+	"os"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.opentelemetry.io/otel/trace"
+	"go.opentelemetry.io/otel/trace/noop"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	. "cacheservice"
+	"cacheservice/cachetest"
+	pb "cacheservice/v1"
+)
+
+// network lies between the clients and the fake.
+type network struct {
+	*cachetest.Server
+	slowRequests, lostResponses atomic.Int32 // How many of the next ones.
+	batches                     atomic.Int32
+	last                        atomic.Pointer[pb.ExchangeRequest]
+}
+
+type faultyStream struct {
+	grpc.ClientStream
+	*network
+}
+
+func (s faultyStream) SendMsg(message any) error {
+	s.batches.Add(1)
+	if s.last.Store(message.(*pb.ExchangeRequest)); s.slowRequests.Add(-1) >= 0 {
+		time.Sleep(500 * time.Millisecond)
+	}
+	return s.ClientStream.SendMsg(message)
+}
+
+func (s faultyStream) RecvMsg(message any) error {
+	if err := s.ClientStream.RecvMsg(message); s.lostResponses.Add(-1) < 0 {
+		return err
+	}
+	return status.Error(codes.Unavailable, "connection reset")
+}
+
+// simulate runs a test in virtual time. It fails if a goroutine outlives Close.
+func simulate(t *testing.T, test func(fixture, *network)) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &network{Server: cachetest.NewServer(t)}
+		config := n.Config()
+		config.DialOptions = append(config.DialOptions, grpc.WithStreamInterceptor(func(
+			ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption,
+		) (grpc.ClientStream, error) {
+			stream, err := open(ctx, desc, conn, method, options...)
+			return faultyStream{stream, n}, err
+		}))
+		test(newFixture(t, config), n)
+	})
+}
+
+func after(d time.Duration, value string, err error) Loader[string] {
+	return func(ctx context.Context) (string, error) {
+		select {
+		case <-time.After(d):
+			return value, err
+		case <-ctx.Done():
+			return "", ctx.Err()
+		}
+	}
+}
+
+func (f fixture) cancelledSoon() context.Context {
+	ctx, cancel := context.WithCancel(f.ctx)
+	time.AfterFunc(time.Millisecond, cancel)
+	return ctx
+}
+
+func TestConcurrentCallsTravelTogether(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.slowRequests.Store(100)
+		var callers sync.WaitGroup
+		for range 100 {
+			callers.Go(func() { f.equal(f.isMissing(), true) })
+		}
+		callers.Wait()
+		f.equal(n.batches.Load() <= 3, true)
+	})
+}
+
+func TestIncrementHappensOnceOrItsOutcomeIsUnknown(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.lostResponses.Store(2)
+		f.equal(must(f.client.Increment(f.ctx, f.key, 1, 0)), int64(1))
+		f.equal(n.last.Load().GetOperations().Operations[0].GetIncrement().Attempt.RetryWindowMs > 0, true)
+		n.lostResponses.Store(1_000)
+		f.is(errorOf(f.client.Increment(f.ctx, f.key, 1, 0)), ErrOutcomeUnknown)
+	})
+}
+
+func TestCancelledWriteDoesNotUndoALaterOne(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		for _, remove := range []func(){
+			func() { f.equal(must(f.client.Delete(f.ctx, f.key)), true) },
+			func() { f.equal(must(f.client.DeleteMany(f.ctx, f.key, "missing")), 1) },
+			func() { f.equal(must(f.client.InvalidatePrefix(f.ctx, "go:")), 1) },
+		} {
+			n.slowRequests.Store(1)
+			f.is(errorOf(f.cache.Set(f.cancelledSoon(), f.key, "late")), context.Canceled)
+			remove()
+			time.Sleep(time.Minute)
+			f.equal(f.isMissing(), true)
+		}
+	})
+}
+
+func TestWriteAfterALongSilence(t *testing.T) {
+	simulate(t, func(f fixture, _ *network) {
+		must(f.client.Increment(f.ctx, f.key, 1, 0))
+		time.Sleep(24 * time.Hour)
+		f.equal(must(f.client.Increment(f.ctx, f.key, 1, 0)), int64(2))
+	})
+}
+
+func TestLoadOutlastsItsLeaseAndItsCaller(t *testing.T) {
+	simulate(t, func(f fixture, _ *network) {
+		f.is(errorOf(f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(35*time.Second, "first", nil))), context.Canceled)
+		f.equal(must(f.other.GetOrLoad(f.ctx, f.key, returning("second", nil))), "first")
+	})
+}
+
+func TestOtherProcessesLearnOfAFailedLoad(t *testing.T) {
+	simulate(t, func(f fixture, _ *network) {
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second/2, "", os.ErrClosed))
+		f.is(errorOf(f.other.GetOrLoad(f.ctx, f.key, nil)), ErrLoadFailed)
+	})
+}
+
+func TestLeaseOfACancelledReadIsReleased(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.slowRequests.Store(1)
+		f.is(errorOf(f.cache.GetOrLoad(f.cancelledSoon(), f.key, nil)), context.Canceled)
+		time.Sleep(time.Second)
+		f.equal(must(f.other.GetOrLoad(f.cancelledSoon(), f.key, returning("a", nil))), "a")
+	})
+}
+
+func TestCallerDoesNotGetALoadThatAnotherProcessHasInvalidated(t *testing.T) {
+	simulate(t, func(f fixture, _ *network) {
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "old", nil))
+		must(f.other.Delete(f.ctx, f.key))
+		f.other.GetOrLoad(f.cancelledSoon(), f.key, after(2*time.Second, "new", nil))
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, nil)), "new")
+	})
+}
+
+func TestOutage(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.SetDown(true)
+		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrUnavailable)
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "shared", nil))
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, nil)), "shared")
+
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "old", nil))
+		f.is(errorOf(f.cache.Delete(f.ctx, f.key)), ErrUnavailable)
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("new", nil))), "new")
+
+		n.SetDown(false)
+		time.Sleep(2 * time.Second)
+		must(f.cache.GetOrLoad(f.ctx, f.key, returning("stored", nil)))
+		f.equal(must(f.other.Get(f.ctx, f.key)), "stored")
+	})
+}
+
+func TestLockIsRenewedAndLostBeforeItExpires(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		lock := must(f.client.Lock(f.ctx, f.key, 3*time.Second))
+		time.Sleep(time.Minute)
+		f.is(lock.Context().Err(), nil)
+		n.SetDown(true)
+		<-lock.Context().Done()
+		f.is(context.Cause(lock.Context()), ErrLockLost)
+		n.SetDown(false)
+		f.is(errorOf(f.peer.TryLock(f.ctx, f.key, time.Second)), ErrLockBusy)
+		f.is(lock.Unlock(f.ctx), ErrLockLost)
+	})
+}
+
+func TestCloseReleasesLeases(t *testing.T) {
+	simulate(t, func(f fixture, _ *network) {
+		time.AfterFunc(time.Second, func() { f.client.Close() })
+		f.is(errorOf(f.cache.GetOrLoad(f.ctx, f.key, after(time.Hour, "", nil))), ErrClosed)
+		f.client.Close()
+		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrClosed)
+		f.equal(must(f.other.GetOrLoad(f.cancelledSoon(), f.key, returning("a", nil))), "a")
+	})
+}
+
+// recordedSpan sends its path to ended. The SDK's recorder would become a dependency of all users.
+type recordedSpan struct {
+	noop.Span
+	path  string
+	ended chan string
+}
+
+type provider struct{ noop.TracerProvider }
+type tracer struct{ noop.Tracer }
+
+func (s recordedSpan) End(...trace.SpanEndOption)         { s.ended <- s.path }
+func (recordedSpan) TracerProvider() trace.TracerProvider { return provider{} }
+func (recordedSpan) SpanContext() trace.SpanContext {
+	return trace.NewSpanContext(trace.SpanContextConfig{TraceID: trace.TraceID{1}, SpanID: trace.SpanID{2}, TraceFlags: trace.FlagsSampled})
+}
+func (provider) Tracer(string, ...trace.TracerOption) trace.Tracer { return tracer{} }
+func (tracer) Start(ctx context.Context, name string, _ ...trace.SpanStartOption) (context.Context, trace.Span) {
+	child := trace.SpanFromContext(ctx).(recordedSpan)
+	child.path += "/" + name
+	return trace.ContextWithSpan(ctx, child), child
+}
+
+func TestSpans(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		ended := make(chan string, 2)
+		must(f.cache.GetOrLoad(trace.ContextWithSpan(f.ctx, recordedSpan{ended: ended}), f.key, returning("a", nil)))
+		f.equal([]string{<-ended, <-ended}, []string{"/get_or_load/load", "/get_or_load"})
+		f.equal(n.last.Load().Traceparents, []string{"00-01000000000000000000000000000000-0200000000000000-01"})
+	})
+}

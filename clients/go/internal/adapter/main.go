@@ -1,0 +1,221 @@
+// Adapter makes the client's calls for the conformance tests. clients/conformance/README.md describes its protocol.
+package main
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"cacheservice"
+)
+
+type request struct {
+	ID, Call, Limit             int
+	Op, Key, Tag, Prefix, Token string
+	Targets, Keys, Tags         []string
+	Value                       json.RawMessage
+	Values                      map[string]json.RawMessage
+	Error                       *string
+	Wait                        bool
+
+	Delta         int64   `json:"delta,string"`
+	IfVersion     *uint64 `json:"if_version,string"`
+	IfAbsent      bool    `json:"if_absent"`
+	IfPresent     bool    `json:"if_present"`
+	CAFile        string  `json:"ca_file"`
+	CompressAbove int     `json:"compress_above"`
+	Timeout       int     `json:"timeout_ms"`
+	Period        int     `json:"period_ms"`
+	TTL           int     `json:"ttl_ms"`
+	Stale         int     `json:"stale_ms"`
+	StaleIfError  int     `json:"stale_if_error_ms"`
+	AbsentTTL     int     `json:"absent_ttl_ms"`
+}
+
+type loaderError struct{ error }
+
+type adapter struct {
+	client                  atomic.Pointer[cacheservice.Client]
+	cancels, loaders, locks sync.Map
+	output                  sync.Mutex
+}
+
+func main() {
+	a, input := &adapter{}, json.NewDecoder(os.Stdin)
+	for {
+		var r request
+		if err := input.Decode(&r); err == io.EOF {
+			return
+		} else if err != nil {
+			log.Fatal(err)
+		}
+		ctx, cancel := context.WithCancel(context.Background())
+		a.cancels.Store(r.ID, cancel)
+		go func() {
+			defer a.cancels.Delete(r.ID)
+			switch result, err := a.execute(ctx, r); {
+			case err == nil:
+				a.write(map[string]any{"id": r.ID, "result": result})
+			case errors.Is(err, cacheservice.ErrNotFound), err == cacheservice.ErrConflict, err == cacheservice.ErrLockBusy:
+				a.write(map[string]any{"id": r.ID})
+			default:
+				a.write(map[string]any{"id": r.ID, "error": reason(err), "message": err.Error()})
+			}
+		}()
+	}
+}
+
+func (a *adapter) write(message map[string]any) {
+	a.output.Lock()
+	defer a.output.Unlock()
+	if err := json.NewEncoder(os.Stdout).Encode(message); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func (a *adapter) execute(ctx context.Context, r request) (any, error) {
+	client := a.client.Load()
+	cache := cacheservice.Typed[json.RawMessage](client)
+	switch r.Op {
+	case "open":
+		return nil, a.open(r)
+	case "close":
+		return nil, client.Close()
+	case "get":
+		return cache.Get(ctx, r.Key)
+	case "set":
+		version, err := cache.Set(ctx, r.Key, r.Value, r.options()...)
+		return fmt.Sprint(version), err
+	case "delete":
+		if r.IfVersion != nil {
+			return cache.CompareAndDelete(ctx, r.Key, *r.IfVersion)
+		}
+		return cache.Delete(ctx, r.Key)
+	case "touch":
+		return cache.Touch(ctx, r.Key, ms(r.TTL))
+	case "increment":
+		sum, err := client.Increment(ctx, r.Key, r.Delta, 0)
+		return fmt.Sprint(sum), err
+	case "get_many":
+		return cache.GetMany(ctx, r.Keys...)
+	case "set_many":
+		return nil, cache.SetMany(ctx, r.Values, r.options()...)
+	case "delete_many":
+		return cache.DeleteMany(ctx, r.Keys...)
+	case "invalidate_tag":
+		return client.InvalidateTag(ctx, r.Tag)
+	case "invalidate_prefix":
+		return client.InvalidatePrefix(ctx, r.Prefix)
+	case "rate_limit":
+		decision, err := client.RateLimit(ctx, r.Key, cacheservice.Limit{Rate: r.Limit, Period: ms(r.Period)}, 1)
+		return map[string]any{"allowed": decision.Allowed, "remaining": decision.Remaining}, err
+	case "lock":
+		acquire := client.TryLock
+		if r.Wait {
+			acquire = client.Lock
+		}
+		lock, err := acquire(ctx, r.Key, ms(r.TTL))
+		if err != nil {
+			return nil, err
+		}
+		a.locks.Store(r.Key, lock)
+		return fmt.Sprint(lock.Token()), nil
+	case "unlock":
+		lock, _ := a.locks.LoadAndDelete(r.Key)
+		if err := lock.(*cacheservice.Lock).Unlock(ctx); err != cacheservice.ErrLockLost {
+			return true, err
+		}
+		return false, nil
+	case "get_or_load":
+		return cache.GetOrLoad(ctx, r.Key, func(context.Context) (json.RawMessage, error) { return a.load(r.ID) }, r.options()...)
+	case "loaded":
+		if loader, ok := a.loaders.LoadAndDelete(r.Call); ok {
+			loader.(chan request) <- r
+		}
+		return nil, nil
+	case "cancel":
+		if cancel, ok := a.cancels.Load(r.Call); ok {
+			cancel.(context.CancelFunc)()
+		}
+		return nil, nil
+	}
+	panic("unknown op " + r.Op)
+}
+
+func (a *adapter) open(r request) error {
+	config := cacheservice.Config{Addresses: r.Targets, Timeout: ms(r.Timeout), CompressAbove: r.CompressAbove}
+	if r.CAFile != "" {
+		authority, err := os.ReadFile(r.CAFile)
+		if err != nil {
+			return err
+		}
+		config.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
+		config.TLS.RootCAs.AppendCertsFromPEM(authority)
+	}
+	if r.Token != "" {
+		config.Token = func(context.Context) (string, error) { return r.Token, nil }
+	}
+	client, err := cacheservice.New(config)
+	a.client.Store(client)
+	return err
+}
+
+func (a *adapter) load(id int) (json.RawMessage, error) {
+	loaded := make(chan request, 1)
+	a.loaders.Store(id, loaded)
+	a.write(map[string]any{"id": id, "event": "load"})
+	switch r := <-loaded; {
+	case r.Error != nil:
+		return nil, loaderError{errors.New(*r.Error)}
+	case r.Value == nil || string(r.Value) == "null":
+		return nil, cacheservice.ErrNotFound
+	default:
+		return r.Value, nil
+	}
+}
+
+func (r request) options() []cacheservice.Option {
+	options := []cacheservice.Option{
+		cacheservice.TTL(ms(r.TTL)), cacheservice.Stale(ms(r.Stale)), cacheservice.StaleIfError(ms(r.StaleIfError)),
+		cacheservice.AbsentTTL(ms(r.AbsentTTL)), cacheservice.Tags(r.Tags...),
+	}
+	if r.IfAbsent {
+		options = append(options, cacheservice.IfAbsent())
+	}
+	if r.IfPresent {
+		options = append(options, cacheservice.IfPresent())
+	}
+	if r.IfVersion != nil {
+		options = append(options, cacheservice.IfVersion(*r.IfVersion))
+	}
+	return options
+}
+
+func reason(err error) string {
+	var failure *cacheservice.Error
+	switch {
+	case errors.As(err, &loaderError{}):
+		return "LOADER_ERROR"
+	case errors.Is(err, context.Canceled):
+		return "CANCELLED"
+	case errors.Is(err, cacheservice.ErrOutcomeUnknown):
+		return "OUTCOME_UNKNOWN"
+	case errors.Is(err, context.DeadlineExceeded):
+		return "DEADLINE_EXCEEDED"
+	case errors.As(err, &failure):
+		return cmp.Or(failure.Reason, "UNAVAILABLE")
+	}
+	return "UNAVAILABLE"
+}
+
+func ms(n int) time.Duration { return time.Duration(n) * time.Millisecond }

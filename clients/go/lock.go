@@ -1,0 +1,181 @@
+package cacheservice
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"sync"
+	"time"
+
+	pb "cacheservice/v1"
+)
+
+const (
+	minLockTTL    = 100 * time.Millisecond
+	maxLockOutage = 15 * time.Second // Then a waiting caller gets the error of a cluster that keeps failing.
+	maxLockWrites = 3                // In a row, while earlier writes with an unknown outcome change the version.
+)
+
+// Lock is a held distributed lock: a lease with a fencing token (Gray and Cheriton, SOSP 1989; Burrows, OSDI 2006).
+// It is renewed in the background until [Lock.Unlock]. Keep locks in a namespace with consistency = "strict": elsewhere
+// an eviction or a partition can give one two holders.
+type Lock struct {
+	cluster *cluster
+	key     string
+	ttl     time.Duration
+	holder  []byte // The entry's value. After a write with an unknown outcome, it shows whose entry that is.
+	token   uint64
+	held    context.Context
+	end     context.CancelCauseFunc
+
+	mutex      sync.Mutex // Held by the renewals for as long as they run, and then by Unlock.
+	version    uint64
+	inDoubt    bool
+	validUntil time.Time
+}
+
+// Lock waits until it has acquired the lock, or ctx ends. If the holder dies, the lock is free after ttl, which is at
+// least 100 ms; 30 seconds outlast a failover. Locks are neither fair nor reentrant.
+func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
+	return c.acquire(ctx, key, ttl, true)
+}
+
+// TryLock is like [Client.Lock], but fails with [ErrLockBusy] instead of waiting.
+func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
+	return c.acquire(ctx, key, ttl, false)
+}
+
+func (c *Client) acquire(caller context.Context, key string, ttl time.Duration, wait bool) (_ *Lock, err error) {
+	ctx, span := startSpan(caller, "lock")
+	defer span.end(&err)
+	if ttl < minLockTTL {
+		return nil, invalid("ttl", "at least 100ms", ttl)
+	}
+	l := &Lock{cluster: c.cluster, key: key, ttl: ttl, holder: []byte(rand.Text())}
+	for round, responded := 0, time.Now(); ; round++ {
+		if err = l.write(ctx); err == ErrLockBusy {
+			responded = time.Now()
+		} else if !isOutage(err) {
+			break
+		}
+		if !wait || time.Since(responded) > maxLockOutage {
+			break
+		}
+		if !sleep(ctx, backoff(round)) {
+			err = withLastError(ctx.Err(), err)
+			break
+		}
+	}
+	if err != nil {
+		if l.inDoubt || l.version != 0 {
+			go l.remove(c.cluster.life)
+		}
+		return nil, err
+	}
+	l.token = l.version
+	l.held, l.end = context.WithCancelCause(context.WithoutCancel(caller))
+	l.mutex.Lock()
+	go l.renew()
+	return l, nil
+}
+
+// Token returns the fencing token, which is higher than that of every earlier holder.
+func (l *Lock) Token() uint64 { return l.token }
+
+// Context returns a context for the work under the lock. It ends with Unlock, or with the cause [ErrLockLost]. It has
+// the values of the context that acquired the lock, but not its deadline.
+func (l *Lock) Context() context.Context { return l.held }
+
+// Unlock releases the lock, even if ctx has ended. It returns [ErrLockLost] if the lock was not held until now. After
+// any other error, the lock expires.
+func (l *Lock) Unlock(ctx context.Context) (err error) {
+	ctx, span := startSpan(context.WithoutCancel(ctx), "unlock")
+	defer span.end(&err)
+	l.end(nil)
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	lost := context.Cause(l.held) == ErrLockLost || time.Now().After(l.validUntil)
+	if err := l.remove(ctx); !lost {
+		return err
+	}
+	return ErrLockLost
+}
+
+func (l *Lock) renew() {
+	defer l.mutex.Unlock()
+	lose := func() { l.end(ErrLockLost) }
+	defer lose()
+	defer context.AfterFunc(l.cluster.life, lose)()
+	for {
+		// A third into the time to live, or soon after a failure.
+		remaining := time.Until(l.validUntil)
+		if remaining <= 0 || !sleep(l.held, max(remaining-l.ttl*2/3, min(remaining, l.ttl/10, 200*time.Millisecond))) {
+			return
+		}
+		ctx, cancel := context.WithDeadline(l.held, l.validUntil)
+		err := l.write(ctx)
+		if cancel(); err == ErrLockBusy {
+			return
+		}
+	}
+}
+
+// write creates or renews the entry. Only an acknowledged write extends the lock, from before it was sent.
+func (l *Lock) write(ctx context.Context) error {
+	for range maxLockWrites {
+		request := &pb.SetRequest{Key: l.key, Value: l.holder, TtlSeconds: seconds(l.ttl), ExactTtl: true}
+		if request.Condition = (&pb.SetRequest_IfAbsent{IfAbsent: true}); l.version != 0 {
+			request.Condition = &pb.SetRequest_IfVersion{IfVersion: l.version}
+		}
+		validUntil := time.Now().Add(l.ttl - l.ttl/50) // The node's clock may run faster.
+		version, err := l.cluster.set(ctx, request)
+		switch {
+		case err == nil:
+			if l.version = version; time.Now().After(validUntil) {
+				return context.DeadlineExceeded
+			}
+			l.validUntil = validUntil
+			return nil
+		case err != ErrConflict:
+			l.inDoubt = l.inDoubt || errors.Is(err, ErrOutcomeUnknown)
+			return err
+		case l.inDoubt || l.version != 0:
+			if err := l.readVersion(ctx); err != nil {
+				return err
+			}
+		}
+		if l.version == 0 {
+			return ErrLockBusy
+		}
+	}
+	return ErrOutcomeUnknown
+}
+
+func (l *Lock) remove(ctx context.Context) error {
+	for range maxLockWrites {
+		// No entry has version 1, but the call waits for an abandoned write.
+		if deleted, err := l.cluster.delete(ctx, l.key, new(max(l.version, 1))); deleted || err != nil {
+			return err
+		}
+		if err := l.readVersion(ctx); err != nil {
+			return err
+		}
+		if l.version == 0 {
+			return ErrLockLost
+		}
+	}
+	return ErrOutcomeUnknown
+}
+
+// readVersion sets the version to that of the entry if it is this holder's, and otherwise to 0.
+func (l *Lock) readVersion(ctx context.Context) error {
+	found, err := l.cluster.lookup(ctx, l.key)
+	if err != nil {
+		return err
+	}
+	if l.version = 0; bytes.Equal(found.GetValue(), l.holder) {
+		l.version = found.Version
+	}
+	return nil
+}

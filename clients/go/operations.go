@@ -1,0 +1,78 @@
+package cacheservice
+
+import (
+	"context"
+
+	pb "cacheservice/v1"
+)
+
+// This file has the operations that values, loads and locks share.
+
+// run executes a call that is not in columns, and returns its result.
+func (c *cluster) run(ctx context.Context, call *call) (*pb.KeyResult, error) {
+	if err := c.execute(ctx, call); err != nil {
+		return nil, err
+	}
+	return call.result(), nil
+}
+
+// lookup reads an entry with its version.
+func (c *cluster) lookup(ctx context.Context, key string) (*pb.GetResponse, error) {
+	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: &pb.GetRequest{Key: key}}}
+	result, err := c.run(ctx, &call{key: key, operation: operation})
+	return result.GetGet(), err
+}
+
+func setCall(request *pb.SetRequest) *call {
+	c := &call{key: request.Key, once: request.Condition != nil}
+	c.operation = &pb.KeyOperation{Operation: &pb.KeyOperation_Set{Set: request}}
+	if request.LeaseToken != nil {
+		return c // Any later write voids the token, so a late attempt is harmless.
+	}
+	c.attempt = &request.Attempt
+	if !c.once && len(request.Tags) == 0 && request.StaleSeconds == 0 && request.StaleIfErrorSeconds == 0 {
+		c.kind = setColumns
+	}
+	return c
+}
+
+// storedVersion returns the result of a setCall that has been executed.
+func (c *call) storedVersion() (uint64, error) {
+	switch {
+	case c.err != nil:
+		return 0, c.err
+	case c.kind == setColumns:
+		return c.batch.response.GetSet().Versions[c.row], nil
+	case c.result().GetSet().GetOutcome() != pb.SetOutcome_SET_OUTCOME_STORED:
+		return 0, ErrConflict
+	}
+	return c.result().GetSet().Version, nil
+}
+
+func (c *cluster) set(ctx context.Context, request *pb.SetRequest) (uint64, error) {
+	call := setCall(request)
+	c.execute(ctx, call)
+	return call.storedVersion()
+}
+
+func deleteCall(key string, version *uint64) *call {
+	request := &pb.DeleteRequest{Key: key, IfVersion: version}
+	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Delete{Delete: request}}
+	return &call{key: key, operation: operation, attempt: &request.Attempt, once: version != nil}
+}
+
+func (c *cluster) delete(ctx context.Context, key string, version *uint64) (bool, error) {
+	result, err := c.run(ctx, deleteCall(key, version))
+	return result.GetDelete().GetOutcome() == pb.DeleteOutcome_DELETE_OUTCOME_DELETED, err
+}
+
+// release ends a lease, and returns an entry to use instead, or nil. If that fails, the lease expires.
+func (c *cluster) release(ctx context.Context, key string, token []byte, failure string) *pb.GetResponse {
+	request := &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token, Error: failure}
+	result, _ := c.run(ctx, &call{key: key, operation: &pb.KeyOperation{Operation: &pb.KeyOperation_Release{Release: request}}})
+	return result.GetRelease().GetFallback()
+}
+
+func hasValue(outcome pb.GetOutcome) bool {
+	return outcome == pb.GetOutcome_GET_OUTCOME_HIT || outcome == pb.GetOutcome_GET_OUTCOME_STALE
+}

@@ -1,0 +1,106 @@
+package cacheservice
+
+import (
+	"math"
+	"slices"
+	"time"
+
+	pb "cacheservice/v1"
+)
+
+const (
+	maxTags     = 16
+	maxTagBytes = 128
+	maxTTL      = 10 * 365 * 24 * time.Hour
+)
+
+// An Option describes an entry that is written or loaded. Durations are 0 to ten years, and are rounded up to
+// milliseconds. Without an option, or with 0, the namespace's setting applies.
+type Option func(*options)
+
+type options struct {
+	ttl, stale, staleIfError, absentTTL time.Duration
+	tags                                []string
+	conditions                          []func(*pb.SetRequest)
+}
+
+// TTL is the time for which the entry is fresh.
+func TTL(d time.Duration) Option { return func(o *options) { o.ttl = d } }
+
+// Stale is the time after the TTL during which the entry is still served, while GetOrLoad refreshes it.
+func Stale(d time.Duration) Option { return func(o *options) { o.stale = d } }
+
+// StaleIfError is the time after the TTL during which GetOrLoad returns the old value if the load fails.
+func StaleIfError(d time.Duration) Option { return func(o *options) { o.staleIfError = d } }
+
+// AbsentTTL is the time for which GetOrLoad caches that the loader returned [ErrNotFound].
+func AbsentTTL(d time.Duration) Option { return func(o *options) { o.absentTTL = d } }
+
+// Tags are labels for [Client.InvalidateTag]: at most 16, of 1 to 128 bytes each.
+func Tags(tags ...string) Option { return func(o *options) { o.tags = slices.Concat(o.tags, tags) } }
+
+// IfAbsent makes Set fail with [ErrConflict] if the key has an entry.
+func IfAbsent() Option {
+	return condition(func(r *pb.SetRequest) { r.Condition = &pb.SetRequest_IfAbsent{IfAbsent: true} })
+}
+
+// IfPresent makes Set fail with [ErrConflict] unless the key has an entry.
+func IfPresent() Option {
+	return condition(func(r *pb.SetRequest) { r.Condition = &pb.SetRequest_IfPresent{IfPresent: true} })
+}
+
+// IfVersion makes Set fail with [ErrConflict] unless the entry has this version, which must not be 0.
+func IfVersion(version uint64) Option {
+	return condition(func(r *pb.SetRequest) { r.Condition = &pb.SetRequest_IfVersion{IfVersion: version} })
+}
+
+func condition(apply func(*pb.SetRequest)) Option {
+	return func(o *options) { o.conditions = append(o.conditions, apply) }
+}
+
+func parseOptions(list []Option) (*options, error) {
+	o := &options{}
+	for _, apply := range list {
+		apply(o)
+	}
+	for i, d := range []time.Duration{o.ttl, o.stale, o.staleIfError, o.absentTTL} {
+		if d < 0 || d > maxTTL {
+			return nil, invalid([]string{"TTL", "Stale", "StaleIfError", "AbsentTTL"}[i], "0 to ten years", d)
+		}
+	}
+	for _, tag := range o.tags {
+		if err := checkText("tag", tag, maxTagBytes); err != nil {
+			return nil, err
+		}
+	}
+	switch {
+	case len(o.tags) > maxTags:
+		return nil, invalid("tags", "at most 16", len(o.tags))
+	case len(o.conditions) > 1:
+		return nil, invalid("conditions", "at most 1", len(o.conditions))
+	}
+	return o, nil
+}
+
+func (o *options) request(key string, value []byte) *pb.SetRequest {
+	request := &pb.SetRequest{
+		Key: key, Value: value, Tags: o.tags,
+		TtlSeconds: seconds(o.ttl), StaleSeconds: seconds(o.stale), StaleIfErrorSeconds: seconds(o.staleIfError),
+	}
+	for _, apply := range o.conditions {
+		apply(request)
+	}
+	return request
+}
+
+// seconds rounds up to milliseconds, because 0 would mean no expiry.
+func seconds(d time.Duration) float64 {
+	if d <= 0 {
+		return d.Seconds()
+	}
+	return float64((d-1).Milliseconds()+1) / 1_000
+}
+
+func duration(seconds float64) time.Duration {
+	return time.Duration(math.Round(seconds*1_000)) * time.Millisecond
+}

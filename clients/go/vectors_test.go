@@ -1,0 +1,76 @@
+package cacheservice_test
+
+import (
+	"encoding/hex"
+	"encoding/json"
+	"os"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	. "cacheservice"
+	"cacheservice/cachetest"
+	"cacheservice/internal/ring"
+	pb "cacheservice/v1"
+)
+
+func TestRingVectors(t *testing.T) {
+	var vectors struct {
+		Positions []struct {
+			Key      string
+			Position uint64 `json:",string"`
+		}
+		Rings []struct {
+			Topology json.RawMessage
+			Owners   map[string][]string
+		}
+	}
+	f := fixture{T: t}
+	f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/ring.json")), &vectors), nil)
+	f.equal(min(len(vectors.Positions), len(vectors.Rings)) > 0, true)
+	for _, v := range vectors.Positions {
+		f.equal(ring.Position(v.Key), v.Position)
+	}
+	for _, v := range vectors.Rings {
+		var topology pb.Topology
+		f.is(protojson.Unmarshal(v.Topology, &topology), nil)
+		r := ring.New(&topology)
+		for key, owners := range v.Owners {
+			f.equal(r.Members[r.Find(key, func(int) bool { return true })].NodeId, owners[0])
+		}
+	}
+}
+
+func TestValueVectors(t *testing.T) {
+	var vectors struct {
+		Compression, Undecodable, JSON []struct {
+			Plain, Stored string
+			Exact         bool
+			Value         any
+		}
+	}
+	config := cachetest.NewServer(t).Config()
+	raw := newFixture(t, config).client
+	config.CompressAbove = 64
+	f := newFixture(t, config)
+	f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/values.json")), &vectors), nil)
+	f.equal(min(len(vectors.Compression), len(vectors.Undecodable), len(vectors.JSON)) > 0, true)
+	write := func(c *Client, data string) { must(c.Set(f.ctx, f.key, must(hex.DecodeString(data)))) }
+	read := func(c *Client) string { return hex.EncodeToString(must(c.Get(f.ctx, f.key))) }
+	for _, v := range vectors.Compression {
+		write(raw, v.Stored)
+		f.equal(read(f.client), v.Plain)
+		write(f.client, v.Plain)
+		if f.equal(read(f.client), v.Plain); v.Exact {
+			f.equal(read(raw), v.Stored)
+		}
+	}
+	for _, v := range vectors.Undecodable {
+		write(raw, v.Stored)
+		f.is(errorOf(f.client.Get(f.ctx, f.key)), ErrUndecodable)
+	}
+	for _, v := range vectors.JSON {
+		write(raw, v.Stored)
+		f.equal(must(Typed[any](f.client).Get(f.ctx, f.key)), v.Value)
+	}
+}

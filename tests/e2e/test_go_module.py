@@ -1,0 +1,88 @@
+"""The client in clients/go: its own tests, its stubs and its samples. clients/conformance has the rest."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from socket import create_connection
+
+import pytest
+
+from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS, free_port
+from tests.e2e.go_program import BUILD_SECONDS, CLIENT, ROOT, go, run
+from tests.e2e.processes import patient_cluster
+
+pytestmark = pytest.mark.timeout(2 * BUILD_SECONDS)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    """Not the shared cluster, because these tests leave their keys behind."""
+    cluster = patient_cluster(tmp_path_factory.mktemp("cluster"), 2)
+    yield cluster
+    cluster.kill()
+
+
+def test_the_fake_and_a_cluster_pass_the_same_tests(cluster: ProcessCluster) -> None:
+    """The race detector needs all of gRPC to be compiled again, so only SOAK=1 turns it on."""
+    race = ["-race"] if os.environ.get("SOAK") else []
+    go("vet", "./...")
+    target = ",".join(cluster.addresses)
+    output = go("test", "-v", "-vet=off", "-count=1", *race, ".", "./example", CACHESERVICE_TARGET=target)
+    assert "--- PASS: TestValues/cluster" in output
+    assert run([f"{go('env', 'GOROOT').strip()}/bin/gofmt", "-l", "."], CLIENT, None, BUILD_SECONDS) == ""
+
+
+def test_the_stubs_are_up_to_date(tool: Callable[[str], str], tmp_path: Path) -> None:
+    def code(folder: Path) -> dict[str, list[str]]:
+        return {file.name: re.sub(r"(?m)^\s*//.*", "", file.read_text()).split() for file in folder.iterdir()}
+
+    tool("protoc-gen-go")
+    run(["./generate.sh", str(tmp_path)], CLIENT, None, BUILD_SECONDS)
+    is_current = code(tmp_path / "v1") == code(CLIENT / "v1")
+    assert is_current, "run `make proto-go`"
+
+
+@pytest.mark.parametrize("page", ["clients/go/README.md", "docs/guides/go.md"])
+def test_the_samples_are_short_and_come_from_tested_files(page: str) -> None:
+    sources = "".join(file.read_text() for file in CLIENT.glob("example/*.go"))
+    samples = re.findall(r"```go\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    assert samples
+    for sample in samples:
+        assert sample in sources
+        assert len(sample.splitlines()) <= 20
+
+
+def test_the_sample_service_loads_once(cluster: ProcessCluster, tmp_path: Path) -> None:
+    go("build", "-o", str(tmp_path), "./example")
+    port = free_port()
+
+    def listens() -> bool:
+        with suppress(OSError), create_connection(("127.0.0.1", port)):
+            return True
+        return False
+
+    def get(user: str) -> object:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=DEADLINE_SECONDS)) as connection:
+            connection.request("GET", f"/users/{user}")
+            return json.load(connection.getresponse())
+
+    variables = {"CACHE": cluster.addresses[0], "LISTEN": f"127.0.0.1:{port}"}
+    with subprocess.Popen(
+        [tmp_path / "example"], env=variables, stderr=subprocess.PIPE, text=True
+    ) as service:
+        try:
+            wait_until(listens, "the service listens")
+            with ThreadPoolExecutor(5) as pool:
+                assert list(pool.map(get, ["go"] * 10)) == [{"id": "go", "name": "Ada"}] * 10
+        finally:
+            service.kill()
+        assert service.communicate()[1].count("querying user") == 1
