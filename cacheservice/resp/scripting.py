@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import atexit
 import re
-from functools import partial
+from itertools import islice
 from typing import Any, Final
+from urllib.parse import quote, unquote_to_bytes
 
+from cacheservice.limits import MAX_BATCH
 from cacheservice.resp.database import Database
 from cacheservice.resp.lua.interpreter import Interpreter
 from cacheservice.resp.protocol import (
@@ -23,33 +25,58 @@ from cacheservice.resp.protocol import (
 from cacheservice.resp.table import COMMANDS, command, integer, lookup, names_in, wrong_arity
 
 MAX_SCRIPT_BYTES: Final = 256 * 1024
+MAX_UNDECLARED: Final = 1_000
+"""Maximum number of keys outside KEYS that one run reports."""
 SCRIPT_COMMANDS: Final = (b"eval", b"eval_ro", b"evalsha", b"evalsha_ro")
 DISABLED: Final = "ERR scripts are disabled; set redis_scripts = true on every node"
 DIFFERENCES: Final = "Needs `redis_scripts`; see [scripts](../guides/redis-protocol.md#lua-scripts)."
 
+_UNDECLARED: Final = "ERR the script must declare these keys in KEYS:"
 _FLAGS: Final = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
 
 INTERPRETER = Interpreter()
 atexit.register(INTERPRETER.close)
 
 
-def declared_keys(args: list[bytes]) -> list[bytes]:
-    count = integer(args[2])
+def _parse(args: list[bytes]) -> tuple[list[bytes], list[bytes], list[bytes]]:
+    """Returns KEYS, ARGV, and the names that `with_keys` has added."""
+    number, *added = args[2].split(b" ", MAX_BATCH)
+    count = integer(number)
     if count < 0:
         raise Error("ERR Number of keys can't be negative")
     if count > len(args) - 3:
         raise Error("ERR Number of keys can't be greater than number of args")
-    return args[3 : 3 + count]
+    return args[3 : 3 + count], args[3 + count :], [unquote_to_bytes(name) for name in added]
+
+
+def declared_keys(args: list[bytes]) -> list[bytes]:
+    keys, _, added = _parse(args)
+    return keys + added
+
+
+def with_keys(args: list[bytes], reply: Reply) -> list[bytes] | None:
+    """If the script was undone because it used keys outside KEYS, returns a command that declares them too.
+
+    So routing and rights see every key in advance (reconnaissance, as in Calvin: Thomson et al., 2012).
+    The names follow the number of keys in its argument, percent-encoded.
+    """
+    marker = b"-" + _UNDECLARED.encode()
+    if not (isinstance(reply, Encoded) and reply.data.startswith(marker)):
+        return None
+    return [args[0], args[1], args[2] + reply.data[len(marker) : -2], *args[3:]]
 
 
 @command("eval", -3, reads=declared_keys, writes=declared_keys, differences=DIFFERENCES)
 @command("eval_ro", -3, reads=declared_keys, differences=DIFFERENCES)
 def eval_(db: Database, args: list[bytes]) -> Reply:
-    keys = declared_keys(args)
+    keys, arguments, added = _parse(args)
     may_write = b"no-writes" not in flags_of(args[1]) and args[0].lower() == b"eval"
-    return Encoded(
-        INTERPRETER.run(args[1], keys, args[3 + len(keys) :], db.version, partial(_call, db, may_write))
-    )
+    calls = _Calls(db, {*keys, *added}, may_write)
+    try:
+        return Encoded(INTERPRETER.run(args[1], keys, arguments, db.version, calls.call))
+    finally:
+        if calls.undeclared:
+            raise Error(" ".join([_UNDECLARED, *[quote(name, "{}:") for name in sorted(calls.undeclared)]]))
 
 
 # Only scripts get to the next three: the front end has its own commands of these names.
@@ -95,18 +122,33 @@ def flags_of(source: bytes) -> set[bytes]:
     return flags
 
 
-def _call(db: Database, may_write: bool, args: list[bytes], version: int) -> Any:
-    connection_version, db.version = db.version, version
-    try:
-        _check_call(args, may_write)
-        return _to_lua(db.call(args), version)
-    except Error as error:
-        return _to_lua(error, version)
-    finally:
-        db.version = connection_version
+class _Calls:
+    """Executes the commands of one run of a script."""
+
+    def __init__(self, db: Database, declared: set[bytes], may_write: bool) -> None:
+        self._db = db
+        self._declared = declared
+        self._may_write = may_write
+        self.undeclared: set[bytes] = set()
+
+    def call(self, args: list[bytes], version: int) -> Any:
+        db = self._db
+        connection_version, db.version = db.version, version
+        try:
+            missing = _checked_keys(args, self._may_write) - self._declared
+            for name in islice(missing, MAX_UNDECLARED - len(self.undeclared)):
+                db.key(name)  # Checks the length.
+                self.undeclared.add(name)
+            # Such a run is undone, but goes on to find more keys.
+            return False if missing else _to_lua(db.call(args), version)
+        except Error as error:
+            return _to_lua(error, version)
+        finally:
+            db.version = connection_version
 
 
-def _check_call(args: list[bytes], may_write: bool) -> None:
+def _checked_keys(args: list[bytes], may_write: bool) -> set[bytes]:
+    """Returns a command's keys. Raises Error if the script may not call it."""
     if not args:
         raise Error("ERR Please specify at least one argument for this call")
     name = args[0].lower()
@@ -120,6 +162,7 @@ def _check_call(args: list[bytes], may_write: bool) -> None:
         raise Error("ERR Wrong number of args calling command from script") from None
     if not may_write and (name == b"publish" or names_in(args, found.writes)):
         raise Error("ERR Write commands are not allowed from read-only scripts.")
+    return {*names_in(args, found.reads), *names_in(args, found.writes)}
 
 
 def _to_lua(reply: Reply, version: int) -> Any:

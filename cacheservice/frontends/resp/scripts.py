@@ -14,9 +14,13 @@ from cacheservice.frontends.resp.execution import run_command
 from cacheservice.frontends.resp.registry import command
 from cacheservice.resp.database import DATABASES
 from cacheservice.resp.protocol import OK, Error, Reply
-from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of
+from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of, with_keys
+from cacheservice.resp.table import integer
 from cacheservice.resp.transaction import build
 from cacheservice.server.gateway import TransactionResult, resolve
+
+MAX_RUNS = 8
+"""How often a script is tried, if each run uses further keys outside KEYS."""
 
 _SHARED = b"scripts"
 """A hash of sources by digest, in the first database that clients cannot select."""
@@ -28,12 +32,19 @@ _DIGEST_BYTES = 40
 @command("evalsha", -3, DIFFERENCES)
 @command("evalsha_ro", -3, DIFFERENCES)
 async def eval_(conn: Connection, args: list[bytes]) -> Any:
-    return await run_command(conn, await with_source(conn, args))
+    args = await with_source(conn, args)
+    for _ in range(MAX_RUNS):
+        reply = await run_command(conn, args)
+        if (extended := with_keys(args, reply)) is None:
+            break
+        args = extended
+    return reply
 
 
 async def with_source(conn: Connection, args: list[bytes]) -> list[bytes]:
     """Returns any of the EVAL commands as EVAL or EVAL_RO. Raises Error."""
     _check_enabled(conn)
+    integer(args[2])
     name = args[0].lower()
     if b"sha" not in name:
         _remember(conn, args[1])

@@ -11,7 +11,7 @@ local function copy(source)
 end
 
 local function results(returned, succeeded, ...)
-  if not returned then error("not enough memory", 0) end
+  if not returned then error("not enough memory, or too many arguments", 0) end
   if not succeeded then error(..., 0) end
   return ...
 end

@@ -74,7 +74,7 @@ async def test_scripts_and_listings_have_the_callers_rights(
     _, digest = await redis.pipeline("AUTH shop", ["SCRIPT", "LOAD", "return redis.call('incr', ARGV[1])"])
     call = f"EVALSHA {digest.decode()} 1"
     assert await redis.pipeline(f"{call} shop:a shop:a", "KEYS shop:*") == [1, [b"shop:a"]]
-    assert "declare" in await redis(f"{call} shop:{{a}} web:{{a}}")
+    assert "NOPERM" in await redis(f"{call} shop:{{a}} web:{{a}}")
     refusals = await redis.pipeline(f"{call} web:a web:a", "KEYS *", "FLUSHDB", "FLUSHALL", "SCRIPT FLUSH")
     assert {each.split()[0] for each in refusals} == {"NOPERM"}
 

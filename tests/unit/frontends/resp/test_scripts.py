@@ -42,7 +42,8 @@ RESULTS: dict[str, Any] = {
 FAILURES = {
     "error('no')": "ERR user_script:1: no script: ",
     "redis.call('lpop', 'k')": ", on @user_script:1.",
-    "redis.call('get', '{k}other')": "declare",
+    "redis.pcall('get', 'other')": "CROSSSLOT",
+    "redis.call('get', '{k}' .. math.random())": "must declare these keys",
     "redis.call('eval', 'return 1', 0)": "not allowed from script",
     "redis.call('get', {})": "must be strings or integers",
     "x = 1": "Attempt to modify a readonly table",
@@ -77,6 +78,19 @@ async def test_a_script_that_fails_writes_nothing(redis: RedisClient) -> None:
         assert await redis("GET k") is None
     assert "read-only" in await redis(["EVAL_RO", "redis.call('del', 'k')", "1", "k"])
     assert "CROSSSLOT" in await redis(["EVAL", "return 1", "2", "a", "b"])
+
+
+async def test_a_script_with_undeclared_keys_writes_and_publishes_once(cluster: RedisCluster) -> None:
+    redis, subscriber = await cluster.connect(), await cluster.connect()
+    await subscriber("SUBSCRIBE news")
+    script = """
+        redis.call('publish', 'news', redis.call('incr', KEYS[1]))
+        for i = 1, 20 do redis.call('incr', '{k} %\\255' .. i) end
+        return {#KEYS, #ARGV}"""
+    assert await redis(["EVAL", script, "1", "k"]) == [1, 0]
+    assert await redis(["MGET", "k", b"{k} %\xff20"]) == [b"1", b"1"]
+    await redis("PUBLISH news end")
+    assert [(await subscriber.receive())[2] for _ in range(2)] == [b"1", b"end"]
 
 
 async def test_a_script_sees_neither_the_host_nor_earlier_scripts(redis: RedisClient) -> None:
