@@ -167,7 +167,7 @@ def result_from_peer(result: Result) -> Result | None:
 def date_retries(operations: Sequence[Operation], deadline: int) -> None:
     """Converts the retry windows of arriving operations, which end at `deadline`, to this node's clock."""
     for operation in operations:
-        if isinstance(operation, Write) and operation.retry_window_ms:
+        if isinstance(operation, Write) and operation.retry_window_ms and operation.first_sent_at is None:
             operation.first_sent_at = deadline - operation.retry_window_ms
 
 
