@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
 from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
 from cacheservice.frontends.resp.errors import error_reply
+from cacheservice.frontends.resp.registry import find_local
 from cacheservice.resp.database import key_of
 from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply, encode
@@ -26,8 +27,6 @@ class Session(Protocol):
     caller: Caller
     version: int
     database: int
-
-    def execute(self, args: list[bytes]) -> Any: ...
 
 
 async def run_command(session: Session, args: list[bytes]) -> Reply:
@@ -58,9 +57,11 @@ async def run_commands(
 
 
 async def reply_to(session: Session, args: list[bytes]) -> Reply:
-    """Executes any command, and waits for its reply, which may be an error."""
+    """Executes a command of the front end, and waits for its reply, which may be an error."""
     try:
-        reply = session.execute(args)
+        local = find_local(args)
+        assert local is not None
+        reply = local.run(session, args)
         while isinstance(reply, Deferred) or asyncio.iscoroutine(reply):
             reply = await (resolve(reply) if isinstance(reply, Deferred) else reply)
     except (Error, CacheServiceError) as error:

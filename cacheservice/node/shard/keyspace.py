@@ -57,6 +57,7 @@ class Keyspace:
         self._staged_bytes = 0
         self._undo: dict[str, Item | None] = {}
         self._stored: dict[str, Item] = {}
+        self._stored_bytes = 0
         self._shard = shard
         self._operation = operation
 
@@ -198,7 +199,10 @@ class Keyspace:
     def item(self, key: str) -> Item:
         item = self.staged.get(key) or self._stored.get(key)
         if item is None:
+            if self._stored_bytes > self.max_bytes:  # Decompressed values take memory of their own.
+                self._stored, self._stored_bytes = {}, 0
             item = self._stored[key] = self._load(key)
+            self._stored_bytes += len(item.data)
         return item
 
     def _load(self, key: str) -> Item:

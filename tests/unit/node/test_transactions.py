@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,8 +19,11 @@ from cacheservice.errors import (
 from cacheservice.node.operations import TO_LOAD, GetOutcome, Transaction, TransactionResult
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.resp.protocol import encode
 from cacheservice.resp.transaction import build
 from cacheservice.server.auth.access import required_rights
+from cacheservice.node.shard.transactions import execute
+from tests.unit.node.shard.test_compression import Fixture, record
 from tests.unit.node.cluster import Cluster, key_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -130,6 +134,20 @@ async def test_a_lock_has_no_jitter_and_no_stale_period(commands: list[str]) -> 
     await asyncio.sleep(1.001)
     assert [(await cluster.read("n1", key)).outcome for key in (A, B)] == [GetOutcome.MISS, GetOutcome.STALE]
     assert await run(cluster, f"SETNX {B} 2") == [":1"]
+
+
+async def test_compression_change_feed_and_statistics() -> None:
+    node = Fixture()
+    node.write("a", range(50))
+    assert node.is_held_compressed("a:49")
+    listener = Mock()
+    node.shard.changes.listeners.append(listener)
+    execute(node.shard, node.clock, transaction("RENAME a:49 a:{a:49}", "HDEL {a:49} field"), 10_000)
+    assert [call.args[0] for call in listener.mock_calls] == ["a:49", "a:{a:49}", "{a:49}"]
+    assert node.is_held_compressed("a:{a:49}")
+    result, _ = execute(node.shard, node.clock, transaction("MGET a:49 a:{a:49}"), 10_000)
+    assert result == TransactionResult([encode([None, record(49)], 2)])
+    assert (node.store.stats.hits, node.store.stats.misses) == (1, 1)
 
 
 async def test_an_expiry_changes_a_watched_key(cluster: Cluster) -> None:
