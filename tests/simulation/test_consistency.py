@@ -231,7 +231,10 @@ async def tell(kind: str, seed: int) -> tuple[list[str], list[BaseException]]:
         story.world.stop()
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind",
+    [pytest.param(kind, marks=pytest.mark.slow) if kind == "strict-transactions" else kind for kind in KINDS],
+)
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 2 + 5 * SEEDS // len(KINDS)))])
 def test_promises_hold(kind: str, seed: int) -> None:
     _, violations = run(tell(kind, seed))

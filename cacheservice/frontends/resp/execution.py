@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
 from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS

@@ -19,12 +19,12 @@ from cacheservice.errors import (
 from cacheservice.node.operations import TO_LOAD, GetOutcome, Transaction, TransactionResult
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.transactions import execute
 from cacheservice.resp.protocol import encode
 from cacheservice.resp.transaction import build
 from cacheservice.server.auth.access import required_rights
-from cacheservice.node.shard.transactions import execute
-from tests.unit.node.shard.test_compression import Fixture, record
 from tests.unit.node.cluster import Cluster, key_owned_by
+from tests.unit.node.shard.test_compression import Fixture, record
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -147,3 +147,12 @@ async def test_a_node_without_the_setting_runs_no_script() -> None:
         assert "EXECABORT" in (await without.pipeline("MULTI", "EVAL return 0", "EXEC"))[-1]
         replies = await other.pipeline(*[f"EVAL return 1 k{number}" for number in range(10)])
         assert any("redis_scripts" in str(reply) for reply in replies)
+
+
+async def test_a_script_publishes_unless_it_fails() -> None:
+    async with redis_cluster(redis_scripts=True) as cluster:
+        redis, subscriber = await cluster.connect(), await cluster.connect()
+        await subscriber("SUBSCRIBE results")
+        assert "oops" in await redis(["EVAL", "redis.call('publish', 'results', 'no') error('oops')", "0"])
+        assert await redis(["EVAL", "return redis.call('publish', 'results', 'yes')", "0"]) == 0
+        assert await subscriber.receive() == [b"message", b"results", b"yes"]

@@ -107,3 +107,12 @@ def test_each_key_belongs_to_one_database() -> None:
         for name in b"", b"a", b"@db1:a", b"\xff":
             found = {other: name_of(other, key_of(number, name)) for other in (0, 1, 11)}
             assert found == {0: None, 1: None, 11: None, number: name}
+
+
+async def test_a_message_is_published_only_after_a_commit(cluster: RedisCluster, redis: RedisClient) -> None:
+    subscriber = await cluster.connect()
+    await subscriber("SUBSCRIBE results")
+    await redis.pipeline("WATCH a", "SET a 1")
+    assert await multi(redis, "PUBLISH results aborted", "SETEX a 900 2") is None
+    assert await multi(redis, "PUBLISH results done", "SETEX a 900 3") == [1, b"OK"]
+    assert await subscriber.receive() == [b"message", b"results", b"done"]
