@@ -1,1 +1,1 @@
-"""The Redis protocol (RESP) and its commands, without I/O. `frontends/resp` connects them to sockets."""
+"""The Redis protocol (RESP) and its commands. `frontends/resp` connects them to sockets."""
