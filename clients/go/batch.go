@@ -52,6 +52,7 @@ type batch struct {
 	bytes        int
 	timeout      time.Duration // The longest attempt timeout of its calls.
 	deadline     time.Time     // The latest deadline of its calls.
+	sealed       bool          // Rows can no longer be withdrawn.
 
 	done      chan struct{}
 	expires   time.Time // When the node will no longer execute it. Zero if it certainly was not executed.
@@ -169,7 +170,9 @@ func (n *node) serve(q *queue) {
 			n.avoid()
 			q.fail(err)
 		}
-		close(b.done)
+		if close(b.done); len(b.keys) > 1 {
+			runtime.Gosched() // Its callers may call again, and join the next batch.
+		}
 	}
 }
 
@@ -239,6 +242,7 @@ func (s *stream) send(b *batch, expires time.Time) error {
 		b.err = context.DeadlineExceeded
 		return nil
 	}
+	b.seal()
 	if err := s.exchange.Send(b.request(expires, s.clock)); err == nil {
 		b.expires = expires
 	} else if err != io.EOF { // After EOF, Recv tells why.
@@ -255,6 +259,26 @@ func (s *stream) send(b *batch, expires time.Time) error {
 	}
 	b.settle(response)
 	return nil
+}
+
+func (b *batch) seal() {
+	q := &b.node.queues[b.kind]
+	q.mutex.Lock()
+	defer q.mutex.Unlock()
+	b.sealed = true
+}
+
+// withdraw reports whether it could keep an operation from being sent. A read takes its place, so that the other rows
+// keep their positions and request ids.
+func (b *batch) withdraw(row int) bool {
+	q := &b.node.queues[b.kind]
+	q.mutex.Lock()
+	defer q.mutex.Unlock()
+	if b.sealed || b.kind != operations {
+		return false
+	}
+	b.operations[row] = getOperation(b.keys[row])
+	return true
 }
 
 func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {

@@ -19,10 +19,9 @@ import (
 )
 
 const (
-	maxKeyBytes  = 1_024
-	minAttempt   = 100 * time.Millisecond
-	firstAttempt = 750 * time.Millisecond
-	maxAttempt   = 10 * time.Second // Nodes keep the completion record of a retry for as long.
+	maxKeyBytes = 1_024
+	minAttempt  = 100 * time.Millisecond
+	maxAttempt  = 10 * time.Second // Nodes keep the completion record of a retry for as long.
 )
 
 // call is one operation on one key, through all its attempts.
@@ -46,8 +45,8 @@ func (c *call) result() *pb.KeyResult { return c.batch.response.GetOperations().
 
 // attemptTimeout leaves half of the remaining time for failover. Its limit grows with the time that the call has spent,
 // so that a frozen node is left early, and a slow network still gets through.
-func attemptTimeout(spent, remaining time.Duration) time.Duration {
-	return max(minAttempt, min(remaining/2, firstAttempt+spent, maxAttempt))
+func (c *cluster) attemptTimeout(spent, remaining time.Duration) time.Duration {
+	return max(minAttempt, min(remaining/2, c.timeout/4+spent, maxAttempt))
 }
 
 // backoff returns the pause after a failed attempt, counted from 0: about 2 ms, doubling to at most 128 ms.
@@ -74,7 +73,7 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 	}
 	parent := traceparent(ctx)
 	for round, now := 0, began; c.interrupted(ctx) == nil; round, now = round+1, time.Now() {
-		timeout := attemptTimeout(now.Sub(began), deadline.Sub(now))
+		timeout := c.attemptTimeout(now.Sub(began), deadline.Sub(now))
 		for _, call := range calls {
 			if !call.finished {
 				if err := c.pick(call.key, call.tried).enqueue(call, timeout, deadline, parent); err != nil {
@@ -134,7 +133,7 @@ func (c *cluster) evaluate(call *call, enqueued time.Time) {
 	inDoubt := call.once && call.retry != nil
 	switch {
 	case isResend(call.err), errors.Is(call.err, errAnswerTooLarge) && len(b.keys) > 1:
-	case isTransient(call.err), inDoubt && errors.Is(call.err, ErrOverloaded):
+	case isTransient(call.err), inDoubt && (b.err != nil || errors.Is(call.err, ErrOverloaded)):
 		call.tried = append(call.tried, b.node)
 		call.finished = !inDoubt && c.isDown() && c.life.Err() == nil
 	default:
@@ -145,6 +144,9 @@ func (c *cluster) evaluate(call *call, enqueued time.Time) {
 // giveUp sets the final error of a failed or interrupted call, and looks after its attempts that are still alive.
 func (c *cluster) giveUp(call *call, interruption error) {
 	b, row, expires := call.batch, call.row, call.expires
+	if call.once && b != nil && b.withdraw(row) {
+		b = nil
+	}
 	mayExecute := call.attempt != nil && (b != nil || call.retry != nil)
 	if !call.finished {
 		call.err = withLastError(interruption, call.err)
@@ -187,7 +189,7 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 	var err error
 	for tried := []*node(nil); c.interrupted(ctx) == nil; sleep(ctx, backoff(len(tried))) {
 		n := c.pick(key, tried)
-		attempt, cancel := context.WithTimeout(n.outgoing(ctx), wait+attemptTimeout(time.Since(began), time.Until(deadline)))
+		attempt, cancel := context.WithTimeout(n.outgoing(ctx), wait+c.attemptTimeout(time.Since(began), time.Until(deadline)))
 		failure := rpc(attempt, n)
 		cancel()
 		if failure == nil {

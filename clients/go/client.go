@@ -34,7 +34,8 @@ import (
 type Config struct {
 	// Addresses has HOST:PORT of some nodes, or of a load balancer. The client discovers the other nodes.
 	Addresses []string
-	// Timeout limits each call with its retries, unless its context ends earlier. The default is 3 seconds.
+	// Timeout limits each call with its retries, unless its context ends earlier. A node that hangs is left after a
+	// quarter of it. The default is 3 seconds.
 	Timeout time.Duration
 	// LoadTimeout limits a Loader, and the wait for that of another process. The default is one minute.
 	LoadTimeout time.Duration

@@ -60,6 +60,7 @@ func simulate(t *testing.T, test func(fixture, *network)) {
 			return faultyStream{stream, n}, err
 		}))
 		test(newFixture(t, config), n)
+		time.Sleep(time.Second) // Lets slow requests arrive.
 	})
 }
 
@@ -115,6 +116,17 @@ func TestCancelledWriteDoesNotUndoALaterOne(t *testing.T) {
 			time.Sleep(time.Minute)
 			f.equal(f.isMissing(), true)
 		}
+	})
+}
+
+func TestIncrementThatIsCancelledInTheQueueDoesNotHappen(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.slowRequests.Store(2)
+		for range 2 { // Keeps both streams busy.
+			f.cache.Lookup(f.cancelledSoon(), f.key)
+		}
+		f.equal(errorOf(f.client.Increment(f.cancelledSoon(), f.key, 1, 0)), context.Canceled)
+		f.equal(must(f.client.Increment(f.ctx, f.key, 1, 0)), int64(1))
 	})
 }
 

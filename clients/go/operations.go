@@ -16,10 +16,13 @@ func (c *cluster) run(ctx context.Context, call *call) (*pb.KeyResult, error) {
 	return call.result(), nil
 }
 
+func getOperation(key string) *pb.KeyOperation {
+	return &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: &pb.GetRequest{Key: key}}}
+}
+
 // lookup reads an entry with its version.
 func (c *cluster) lookup(ctx context.Context, key string) (*pb.GetResponse, error) {
-	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: &pb.GetRequest{Key: key}}}
-	result, err := c.run(ctx, &call{key: key, operation: operation})
+	result, err := c.run(ctx, &call{key: key, operation: getOperation(key)})
 	return result.GetGet(), err
 }
 

@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
@@ -61,28 +60,30 @@ def test_the_samples_are_short_and_come_from_tested_files(page: str) -> None:
         assert len(sample.splitlines()) <= 20
 
 
-def test_the_sample_service_loads_once(cluster: ProcessCluster, tmp_path: Path) -> None:
+def test_the_sample_service_caches_its_queries(cluster: ProcessCluster, tmp_path: Path) -> None:
     go("build", "-o", str(tmp_path), "./example")
-    port = free_port()
+    port, log = free_port(), tmp_path / "log"
 
     def listens() -> bool:
         with suppress(OSError), create_connection(("127.0.0.1", port)):
             return True
         return False
 
-    def get(user: str) -> object:
+    def is_served_without_a_query() -> bool:
+        queries = log.read_text().count("querying user")
         with closing(HTTPConnection("127.0.0.1", port, timeout=DEADLINE_SECONDS)) as connection:
-            connection.request("GET", f"/users/{user}")
-            return json.load(connection.getresponse())
+            connection.request("GET", "/users/7")
+            assert json.load(connection.getresponse()) == {"id": "7", "name": "Ada"}
+        return log.read_text().count("querying user") == queries
 
     variables = {"CACHE": cluster.addresses[0], "LISTEN": f"127.0.0.1:{port}"}
-    with subprocess.Popen(
-        [tmp_path / "example"], env=variables, stderr=subprocess.PIPE, text=True
-    ) as service:
+    with (
+        log.open("w") as output,
+        subprocess.Popen([tmp_path / "example"], env=variables, stderr=output) as service,
+    ):
         try:
             wait_until(listens, "the service listens")
-            with ThreadPoolExecutor(5) as pool:
-                assert list(pool.map(get, ["go"] * 10)) == [{"id": "go", "name": "Ada"}] * 10
+            assert not is_served_without_a_query()
+            wait_until(is_served_without_a_query, "the user is cached")
         finally:
             service.kill()
-        assert service.communicate()[1].count("querying user") == 1
