@@ -159,7 +159,9 @@ def check_usage(arguments: str) -> None:
 
 @each_page
 def test_links_lead_somewhere(page: Path) -> None:
-    for target in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text()):
+    # In Go, the call of a generic function looks like a link.
+    text = re.sub(r"```go\n.*?```", "", page.read_text(), flags=re.DOTALL)
+    for target in re.findall(r"\]\((?!https?:)([^)]+)\)", text):
         path, _, heading = target.partition("#")
         file = (page.parent / path) if path else page
         assert file.exists(), target
