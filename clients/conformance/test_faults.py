@@ -209,7 +209,7 @@ def processes(tmp_path: Path) -> Iterator[ProcessCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("fault", [killed, frozen, rolled])
+@pytest.mark.parametrize("fault", [killed, frozen, pytest.param(rolled, marks=pytest.mark.soak)])
 async def test_no_call_fails_while_a_node_is(
     fault: Callable[[ProcessCluster], None],
     adapters: list[Adapter],
