@@ -21,7 +21,7 @@ each = (for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-direc
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto proto-go settings redis-commands lock wheels tools clean
+.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -77,6 +77,8 @@ proto: .venv-proto/done ## Generate the stubs in cacheservice/v1 from proto/
 	.venv-proto/bin/python tests/generate_stubs.py cacheservice/v1
 proto-go: .venv-proto/done .tools/done ## Generate the stubs in clients/go/v1 from proto/
 	clients/go/generate.sh
+proto-typescript: $(VENV)/test ## Generate the stubs in clients/typescript/src/generated from proto/
+	cd clients/typescript && npm ci --ignore-scripts && PATH="$(CURDIR)/$(BIN):$$PATH" npm run generate
 settings: $(VENV)/dev ## Generate the table in docs/reference/settings.md and the schema of the chart's values
 	$(BIN)/python -m tests.write_settings
 redis-commands: $(VENV)/dev ## Generate the tables in docs/reference/redis-commands.md

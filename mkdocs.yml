@@ -70,6 +70,7 @@ nav:
           - SQLAlchemy: guides/sqlalchemy.md
           - guides/dogpile.md
           - Go: guides/go.md
+          - guides/typescript.md
           - Java and other languages: guides/other-languages.md
       - Use cases:
           - guides/sessions.md

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from tests.e2e import go_program
+from tests.e2e import go_program, ts_package
 
 
 def python() -> list[str]:
@@ -17,5 +17,9 @@ def go() -> list[str]:
     return [go_program.go("tool", "-n", "adapter").strip()]
 
 
-BUILDERS: dict[str, Callable[[], list[str]]] = {"python": python, "go": go}
+def typescript() -> list[str]:
+    return ["node", str(ts_package.build() / "test/adapter.js")]
+
+
+BUILDERS: dict[str, Callable[[], list[str]]] = {"python": python, "go": go, "typescript": typescript}
 """By language, a function that builds the adapter and returns its command."""

@@ -31,7 +31,7 @@ PAGES = [
     ),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
-LANGUAGES = {"python", "sh", "console", "toml", "ini", "yaml", "go", "java", "text"}
+LANGUAGES = {"python", "sh", "console", "toml", "ini", "yaml", "go", "java", "ts", "text"}
 RUN = {"python", "sh", "console"}
 BLOCKS = {page: blocks_of(page) for page in PAGES}
 COMMANDS: dict[str, Any] = typer.main.get_command(app).commands  # type: ignore[attr-defined]

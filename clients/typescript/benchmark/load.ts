@@ -1,0 +1,37 @@
+// The callers of `python -m benchmarks typescript`: node load.js cacheservice|ioredis ADDRESS get|set CALLERS
+// Each line of input is the length of a turn in seconds, and is answered with that turn's figures in JSON.
+
+import { createInterface } from "node:readline";
+import { Redis } from "ioredis";
+import { Client, text } from "../src/index.js";
+
+const [system, address, operation, callers] = process.argv.slice(2);
+const KEYS = Array.from({ length: 1024 }, (_, index) => `load:${index}`);
+const VALUE = "x".repeat(100);
+
+const client =
+  system === "ioredis"
+    ? new Redis(`redis://${address}`, { enableAutoPipelining: true })
+    : new Client(address, { timeoutMs: 10_000 });
+const cache: { get(key: string): Promise<unknown>; set(key: string, value: string): Promise<unknown> } =
+  client instanceof Client ? client.typed(text) : client;
+
+await Promise.all(KEYS.map((key) => cache.set(key, VALUE)));
+for await (const line of createInterface({ input: process.stdin })) {
+  let calls = 0;
+  let isOver = false;
+  const caller = async () => {
+    while (!isOver) {
+      const key = KEYS[calls++ % KEYS.length];
+      const hasWorked = operation === "get" ? (await cache.get(key)) === VALUE : await cache.set(key, VALUE);
+      if (!hasWorked) throw new Error(`${operation} ${key} has not worked`);
+    }
+  };
+  const began = performance.now();
+  const usage = process.cpuUsage();
+  setTimeout(() => (isOver = true), Number(line) * 1000);
+  await Promise.all(Array.from({ length: Number(callers) }, caller));
+  const cpu = process.cpuUsage(usage);
+  console.log(JSON.stringify({ calls, seconds: (performance.now() - began) / 1000, cpu_us: cpu.user + cpu.system }));
+}
+await (client instanceof Client ? client.close() : client.quit());

@@ -1,0 +1,31 @@
+import { Effect, type Call } from "./call.js";
+
+/**
+ * Writes whose callers have moved on, although a node may still execute them.
+ * Later writes of the same keys wait until these have a response or have expired.
+ */
+export class AbandonedWrites {
+  readonly #byKey = new Map<string, Call[]>();
+  #invalidations: Call[] = [];
+
+  get isEmpty(): boolean {
+    return !this.#byKey.size && !this.#invalidations.length;
+  }
+
+  add(call: Call): void {
+    const others = call.effect === Effect.Invalidation ? this.#invalidations : this.#byKey.get(call.key);
+    if (others) others.push(call);
+    else this.#byKey.set(call.key, [call]);
+  }
+
+  blocks({ key, effect }: Call): boolean {
+    if (effect === Effect.None || this.isEmpty) return false;
+    if (effect === Effect.Invalidation) return [...this.#byKey.keys()].some((written) => written.startsWith(key));
+    return this.#byKey.has(key) || this.#invalidations.some((invalidation) => key.startsWith(invalidation.key));
+  }
+
+  expire(now: number): void {
+    this.#invalidations = this.#invalidations.filter((call) => call.isLive(now));
+    for (const [key, calls] of this.#byKey) if (!calls.some((call) => call.isLive(now))) this.#byKey.delete(key);
+  }
+}

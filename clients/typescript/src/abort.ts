@@ -1,0 +1,36 @@
+import { setTimeout } from "node:timers/promises";
+
+const callbacks = new WeakMap<AbortSignal, Set<() => void>>();
+
+/**
+ * Calls back when the signal aborts, and returns a function that unsubscribes.
+ * All callbacks of a signal share one listener, because Node.js warns of a leak beyond ten.
+ */
+export function onAbort(signal: AbortSignal, callback: () => void): () => void {
+  const all = callbacks.get(signal) ?? new Set();
+  if (!callbacks.has(signal)) {
+    callbacks.set(signal, all);
+    signal.addEventListener("abort", () => all.forEach((each) => each()), { once: true });
+  }
+  if (signal.aborted) callback();
+  else all.add(callback);
+  return () => all.delete(callback);
+}
+
+/** Waits for the promise, or rejects with the signal's reason. The promise's work continues. */
+export function abortable<T>(promise: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+  if (!signal) return promise;
+  return new Promise((resolve, reject) => {
+    const unsubscribe = onAbort(signal, () => reject(signal.reason));
+    promise.then(resolve, reject).finally(unsubscribe);
+  });
+}
+
+export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  return abortable(setTimeout(ms), signal);
+}
+
+/** Returns the pause in milliseconds after so many failures: exponential from 10 ms, with jitter. */
+export function backoff(failures: number, maxMs: number): number {
+  return Math.min(maxMs, 10 * 2 ** failures) * (0.5 + Math.random() / 2);
+}

@@ -1,0 +1,113 @@
+// Converts calls to the batches of an Exchange stream, and responses to results.
+
+import { randomBytes } from "node:crypto";
+import { hasValue, leasedRead, type Call, type Request } from "./call.js";
+import * as pb from "./generated/cacheservice/v1/cache.js";
+
+const MAX_TRACES = 16;
+
+/** Request ids count up from a random start, so that processes do not collide. */
+let nextRequestId = (randomBytes(8).readBigUInt64BE() >> 3n) + 1n;
+
+/** Calls of one kind that travel together: either all first attempts, or all retries. */
+export class Batch {
+  readonly expiresAt: number = Infinity;
+  readonly bytes: number = 0;
+  /** Whether the calls have gone on without the response. */
+  isExpired = false;
+
+  constructor(
+    readonly calls: Call[],
+    private readonly sentAt: number,
+  ) {
+    for (const call of calls) {
+      this.expiresAt = Math.min(this.expiresAt, call.attemptExpiry(sentAt));
+      this.bytes += call.bytes;
+    }
+    for (const call of calls) call.inFlightUntil = this.expiresAt;
+  }
+
+  /** Groups calls into batches. Retries stay apart, because they have less time left. */
+  static group(calls: Call[], now: number): Batch[] {
+    const groups = new Map<string, Call[]>();
+    for (const call of calls) {
+      const name = call.error ? `${call.request.kind} again` : call.request.kind;
+      const group = groups.get(name);
+      if (group) group.push(call);
+      else groups.set(name, [call]);
+    }
+    return Array.from(groups.values(), (group) => new Batch(group, now));
+  }
+
+  /** Builds the request, and gives new writes their request ids. `deadlineMs` is the expiry on the node's clock. */
+  request(batchId: bigint, deadlineMs: number): pb.ExchangeRequest {
+    const { calls, sentAt } = this;
+    const { kind } = calls[0].request;
+    const keys = calls.map((call) => call.key);
+    const timeoutMs = Math.max(1, Math.floor(this.expiresAt - sentAt));
+    const traces = new Set<string>();
+    for (const { traceparent } of calls) if (traceparent && traces.size < MAX_TRACES) traces.add(traceparent);
+    const request = pb.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces] });
+    if (kind === "get" || kind === "lease") {
+      const lease = kind === "lease" ? pb.LeaseOptions.create() : undefined;
+      request.get = { keys, lease, valuesOnly: true, readPreference: pb.ReadPreference.UNSPECIFIED };
+      return request;
+    }
+    if (kind === "set" && !calls[0].error) {
+      const sets = calls.map((call) => call.request as Request & { kind: "set" });
+      const [ttlMs, staleMs] = [column(sets.map((set) => set.ttlMs)), column(sets.map((set) => set.staleMs))];
+      request.set = { keys, values: sets.map((set) => set.value), ttlMs, staleMs };
+    } else {
+      request.operations = { operations: calls.map((call) => this.#operation(call, timeoutMs)) };
+    }
+    const first = { requestId: nextRequestId, sentAt };
+    nextRequestId += BigInt(calls.length);
+    calls.forEach((call, row) => {
+      if (call.firstBatch) return;
+      call.firstBatch = first;
+      call.firstRow = row;
+    });
+    request.attempt = { requestId: first.requestId, retryWindowMs: 0, timeoutMs };
+    request.deadlineMs = BigInt(deadlineMs);
+    return request;
+  }
+
+  /** Returns the call as an operation. A retry carries its own attempt, which overrides the batch's. */
+  #operation({ key, request, firstBatch, firstRow, maybeExecuted }: Call, timeoutMs: number): pb.KeyOperation {
+    let operation: pb.KeyOperation = {};
+    if (request.kind === "operation") operation = request.operation;
+    if (request.kind === "set") {
+      const { value, ttlMs, staleMs } = request;
+      operation.set = pb.SetRequest.create({ key, value, ttlSeconds: ttlMs / 1000, staleSeconds: staleMs / 1000 });
+    }
+    const write = operation.set ?? operation.delete ?? operation.touch ?? operation.increment ?? operation.rateLimit;
+    if (write && firstBatch) {
+      const retryWindowMs = maybeExecuted ? Math.ceil(this.expiresAt - firstBatch.sentAt) + 1 : 0;
+      write.attempt = { requestId: firstBatch.requestId + BigInt(firstRow), retryWindowMs, timeoutMs };
+    }
+    return operation;
+  }
+
+  /** Returns each call's result, which is meaningless where the response lists an error. */
+  results({ get, set, operations }: pb.ExchangeResponse): unknown[] {
+    const { kind } = this.calls[0].request;
+    let results: unknown[] | undefined;
+    if (kind === "set") results = set?.versions ?? operations?.results.map((result) => result.set?.version);
+    else if (kind === "operation") results = operations?.results;
+    else if (kind === "get")
+      results = get?.values.map((value, row) => (hasValue(get.outcomes[row]) ? value : undefined));
+    else if (get) {
+      const reads = (results = get.values.map((value, row) => leasedRead(get.outcomes[row], value)));
+      for (const lease of get.leases) reads[lease.index].lease = lease;
+      for (const { index, failure } of get.loadFailures) reads[index].failure = failure;
+    }
+    if (results?.length !== this.calls.length) throw new RangeError("the results do not match the batch");
+    return results;
+  }
+}
+
+/** A column of equal elements needs only one of them, and a column of zeros none. */
+function column(values: number[]): bigint[] {
+  if (values.some((value) => value !== values[0])) return values.map(BigInt);
+  return values[0] ? [BigInt(values[0])] : [];
+}

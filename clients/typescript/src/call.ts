@@ -1,0 +1,113 @@
+import type * as grpc from "@grpc/grpc-js";
+import type { CacheError } from "./errors.js";
+import * as pb from "./generated/cacheservice/v1/cache.js";
+
+/** An estimate of the memory that a call takes beside its key and value. */
+const OVERHEAD_BYTES = 400;
+
+/** The cancellation and the trace context of a caller. */
+export interface Scope {
+  signal?: AbortSignal;
+  traceparent?: string;
+}
+
+/** The result of a read that asks for the key's lease. */
+export interface LeasedRead {
+  /** Whether there is a value or a cached absence to return. */
+  found: boolean;
+  data?: Buffer;
+  lease?: Lease;
+  failure?: pb.LoadFailure;
+}
+
+/** The right to load a key's value. It ends after `leaseMs` unless it is renewed. */
+export interface Lease {
+  token: Buffer;
+  leaseMs: number;
+}
+
+/** Starts one attempt of a unary rpc. `deadline` is by `Date.now()`. */
+export type Invoke<T> = (
+  stub: pb.CacheServiceClient,
+  metadata: grpc.Metadata,
+  options: { deadline: number },
+  callback: (error: grpc.ServiceError | null, response: T) => void,
+) => void;
+
+export type Request =
+  | { kind: "get" | "lease" }
+  | { kind: "set"; value: Buffer; ttlMs: number; staleMs: number }
+  | { kind: "operation"; operation: pb.KeyOperation }
+  | { kind: "unary"; invoke: Invoke<unknown> };
+
+export enum Effect {
+  /** Changes no entry. */
+  None,
+  /** Writes the key, and does no harm if repeated. */
+  Idempotent,
+  /** Writes the key, and must not be executed twice. */
+  Once,
+  /** May remove any key that starts with the call's key. */
+  Invalidation,
+}
+
+/** One request across all its attempts. Times are by `performance.now()`. */
+export class Call {
+  readonly bytes: number;
+  isSettled = false;
+  unsubscribe?: () => void;
+  /** The error of the last attempt. */
+  error?: CacheError;
+  /** The addresses that have failed the call in this round. */
+  tried?: Set<string>;
+  rounds = 0;
+  pausedUntil = 0;
+  /** Whether the next attempt must leave time for another node. */
+  canFailOver = false;
+  /** The call's first batch and its position there, which together give its request id. */
+  firstBatch?: { requestId: bigint; sentAt: number };
+  firstRow = 0;
+  maybeExecuted = false;
+  /** When the attempt in flight expires; 0 if there is none. */
+  inFlightUntil = 0;
+  /** When all attempts whose connection broke have expired. */
+  lostUntil = 0;
+
+  constructor(
+    readonly key: string,
+    readonly request: Request,
+    readonly effect: Effect,
+    readonly deadline: number,
+    readonly traceparent: string | undefined,
+    readonly resolve: (result: unknown) => void,
+    readonly reject: (error: unknown) => void,
+  ) {
+    const set = request.kind === "operation" ? request.operation.set : undefined;
+    const payload = request.kind === "set" ? request.value.length : set ? set.value.length + set.tags.join().length : 0;
+    this.bytes = OVERHEAD_BYTES + key.length + payload;
+  }
+
+  /** Whether only a successful retry can tell the caller the outcome. */
+  get isInDoubt(): boolean {
+    return this.maybeExecuted && this.effect === Effect.Once;
+  }
+
+  /** Whether a node may still execute one of the attempts. */
+  isLive(now: number): boolean {
+    return now < this.inFlightUntil || now < this.lostUntil;
+  }
+
+  /** Returns when an attempt that starts now expires. Nodes remember a retry for 10 seconds, so none lasts longer. */
+  attemptExpiry(now: number): number {
+    return now + Math.min(10_000, (this.deadline - now) / (this.canFailOver ? 2 : 1));
+  }
+}
+
+export function hasValue(outcome: pb.GetOutcome): boolean {
+  return outcome === pb.GetOutcome.HIT || outcome === pb.GetOutcome.STALE;
+}
+
+export function leasedRead(outcome: pb.GetOutcome, value: Buffer): LeasedRead {
+  const data = hasValue(outcome) ? value : undefined;
+  return { found: data !== undefined || outcome === pb.GetOutcome.ABSENT, data };
+}

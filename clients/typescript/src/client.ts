@@ -1,0 +1,378 @@
+import { performance } from "node:perf_hooks";
+import { credentials } from "@grpc/grpc-js";
+import { trace, type Tracer } from "@opentelemetry/api";
+import { Effect, hasValue, type Invoke, type Scope } from "./call.js";
+import * as check from "./checks.js";
+import type { Service } from "./cluster.js";
+import { UnavailableError, type CacheError } from "./errors.js";
+import * as pb from "./generated/cacheservice/v1/cache.js";
+import { Loads, type Loader } from "./loads.js";
+import { Claim, type Lock } from "./lock.js";
+import type {
+  CallOptions,
+  ClientOptions,
+  DeleteOptions,
+  IncrementOptions,
+  LoadOptions,
+  LockOptions,
+  RateLimitOptions,
+  SetOptions,
+  WriteOptions,
+} from "./options.js";
+import { Router, type RouterSettings } from "./router.js";
+import { traced } from "./tracing.js";
+import { json, Values, type Codec, type ValueSettings } from "./values.js";
+
+const MIB = 1024 * 1024;
+const MINUTE_MS = 60_000;
+const HOUR_MS = 60 * MINUTE_MS;
+const DAY_MS = 24 * HOUR_MS;
+
+export interface Entry<T> {
+  value: T;
+  /** Grows with every write of the key; see `ifVersion`. */
+  version: bigint;
+  /** The remaining time to live; 0 if the entry is stale or never expires. */
+  ttlMs: number;
+  stale: boolean;
+}
+
+export interface RateLimitResult {
+  allowed: boolean;
+  /** The whole tokens left in the bucket. */
+  remaining: number;
+  /** The time until the same request is allowed; 0 if it was. */
+  retryAfterMs: number;
+  /** The time until the bucket is full. */
+  resetAfterMs: number;
+}
+
+/** The parts that a client shares with its typed views. */
+interface Core {
+  router: Router;
+  loads: Loads;
+  tracer: Tracer;
+  settings: ValueSettings;
+  closed: AbortSignal;
+}
+
+/**
+ * The operations on values of type `T`. Keys are 1 to 1,024 bytes of UTF-8. All methods may reject with a CacheError.
+ * Concurrent calls have no order, so await a write before a call that depends on it.
+ */
+export class Cache<T = unknown> {
+  readonly #values: Values<T>;
+
+  protected constructor(
+    protected readonly core: Core,
+    codec: Codec<T>,
+  ) {
+    this.#values = new Values(codec, core.settings);
+  }
+
+  /** Returns a view of the same keys and connections for another type. The default codec is unchecked JSON. */
+  typed<V>(codec: Codec<V> = json()): Cache<V> {
+    return new Cache(this.core, codec);
+  }
+
+  /** Returns the value, even a stale one. A miss, a cached absence and an undecodable value are undefined. */
+  get<V extends T = T>(key: string, options: CallOptions = {}): Promise<V | undefined> {
+    return this.#call("get", options, (scope) => this.#get(check.text("key", key), scope) as Promise<V | undefined>);
+  }
+
+  /** Like `get`, with the entry's version and time to live. */
+  getEntry<V extends T = T>(key: string, options: CallOptions = {}): Promise<Entry<V> | undefined> {
+    return this.#call("get_entry", options, async (scope) => {
+      const found = await this.#execute("get", pb.GetRequest.create({ key }), Effect.None, scope);
+      const value = hasValue(found.outcome) ? (this.#values.decode(found.value) as V | undefined) : undefined;
+      if (value === undefined) return undefined;
+      const stale = found.outcome === pb.GetOutcome.STALE;
+      return { value, version: found.version, ttlMs: Math.round(found.ttlSeconds * 1000), stale };
+    });
+  }
+
+  /**
+   * Returns the cached value, or loads and caches it; undefined if the origin has none. Of all callers in all
+   * processes, one runs its loader and the others wait. While no node responds, each process loads for itself.
+   *
+   * Rejects with the loader's error, or with a LoadFailedError if the loader ran in another process.
+   */
+  getOrLoad<V extends T = T>(key: string, loader: Loader<V>, options: LoadOptions = {}): Promise<V | undefined> {
+    return this.#call("get_or_load", options, (scope) => {
+      if (typeof loader !== "function") throw check.invalid("loader", "a function", typeof loader);
+      return this.core.loads.get<T>({
+        key: check.text("key", key),
+        loader,
+        values: this.#values,
+        scope,
+        entry: {
+          ttlSeconds: check.seconds("ttlMs", options.ttlMs),
+          staleSeconds: check.seconds("staleMs", options.staleMs),
+          staleIfErrorSeconds: check.seconds("staleIfErrorMs", options.staleIfErrorMs),
+          tags: check.tags(options.tags),
+        },
+        absentTtlSeconds: check.seconds("absentTtlMs", options.absentTtlMs),
+        loadTimeoutMs: check.duration("loadTimeoutMs", options.loadTimeoutMs ?? 5 * MINUTE_MS, 1, DAY_MS),
+      }) as Promise<V | undefined>;
+    });
+  }
+
+  /** Stores the value. Returns its version, which is never 0, or undefined if the condition does not hold. */
+  set(key: string, value: T, options: SetOptions = {}): Promise<bigint | undefined> {
+    return this.#call("set", options, (scope) =>
+      this.#set(check.text("key", key), this.#values.encode(value), options, scope),
+    );
+  }
+
+  /** Deletes the entry, and keeps a load in progress from being cached. Returns whether an entry was deleted. */
+  delete(key: string, options: DeleteOptions = {}): Promise<boolean> {
+    return this.#call("delete", options, (scope) => this.#delete(key, check.version(options.ifVersion), scope));
+  }
+
+  /** Gives the entry a new time to live, counted from now. Returns whether it exists. */
+  touch(key: string, ttlMs: number, options: CallOptions = {}): Promise<boolean> {
+    return this.#call("touch", options, async (scope) => {
+      const request = pb.TouchRequest.create({ key, ttlSeconds: check.seconds("ttlMs", ttlMs) });
+      return (await this.#execute("touch", request, Effect.Idempotent, scope)).outcome === pb.TouchOutcome.TOUCHED;
+    });
+  }
+
+  /**
+   * Adds to a 64-bit counter exactly once, creating it if necessary, and returns the sum.
+   * The sum has the type of `delta`, so pass a bigint if it may exceed 2^53.
+   */
+  increment(key: string, delta?: number, options?: IncrementOptions): Promise<number>;
+  increment(key: string, delta: bigint, options?: IncrementOptions): Promise<bigint>;
+  increment(key: string, delta: number | bigint = 1, options: IncrementOptions = {}): Promise<number | bigint> {
+    return this.#call("incr", options, async (scope) => {
+      const request = pb.IncrementRequest.create({
+        key,
+        delta: check.int64("delta", delta),
+        initial: check.int64("initial", options.initial ?? 0),
+        ttlSeconds: check.seconds("ttlMs", options.ttlMs),
+      });
+      const { value } = await this.#execute("increment", request, Effect.Once, scope);
+      return typeof delta === "bigint" ? value : Number(value);
+    });
+  }
+
+  /** Returns the keys that have a value. Not atomic. */
+  getMany<V extends T = T>(keys: Iterable<string>, options: CallOptions = {}): Promise<Map<string, V>> {
+    return this.#call("get_many", options, async (scope) => {
+      const distinct = check.keys(keys);
+      const values = await Promise.all(distinct.map((key) => this.#get(key, scope)));
+      return new Map(
+        distinct.map((key, row) => [key, values[row] as V] as const).filter(([, value]) => value !== undefined),
+      );
+    });
+  }
+
+  /** Stores pairs of key and value, such as a Map. Not atomic: after an error, some may be stored. */
+  setMany(entries: Iterable<readonly [string, T]>, options: WriteOptions = {}): Promise<void> {
+    return this.#call("set_many", options, async (scope) => {
+      const encoded = Array.from(
+        new Map(entries),
+        ([key, value]) => [check.text("key", key), this.#values.encode(value)] as const,
+      );
+      await allEnded(encoded.map(([key, value]) => this.#set(key, value, options, scope)));
+    });
+  }
+
+  /** Deletes the entries, and returns how many there were. Not atomic. */
+  deleteMany(keys: Iterable<string>, options: CallOptions = {}): Promise<number> {
+    return this.#call("delete_many", options, async (scope) => {
+      const deleted = await allEnded(check.keys(keys).map((key) => this.#delete(key, undefined, scope)));
+      return deleted.filter(Boolean).length;
+    });
+  }
+
+  /** Removes all entries with the tag from all nodes, and returns their number. */
+  invalidateTag(tag: string, options: CallOptions = {}): Promise<number> {
+    return this.#call("invalidate_tag", options, (scope) => {
+      check.tag(tag);
+      return this.#invalidate("", scope, (stub, ...rest) => stub.invalidateTag({ tag }, ...rest));
+    });
+  }
+
+  /** Removes all entries whose keys start with the non-empty prefix from all nodes, and returns their number. */
+  invalidatePrefix(prefix: string, options: CallOptions = {}): Promise<number> {
+    return this.#call("invalidate_prefix", options, (scope) => {
+      check.text("prefix", prefix);
+      return this.#invalidate(prefix, scope, (stub, ...rest) => stub.invalidatePrefix({ prefix }, ...rest));
+    });
+  }
+
+  /** Takes tokens from the key's bucket if it has enough. The bucket starts full, and refills evenly. */
+  rateLimit(key: string, options: RateLimitOptions): Promise<RateLimitResult> {
+    return this.#call("rate_limit", options, async (scope) => {
+      const request = pb.RateLimitRequest.create({
+        key,
+        limit: check.uint32("limit", options.limit),
+        periodSeconds: check.duration("periodMs", options.periodMs, 1) / 1000,
+        burst: check.uint32("burst", options.burst ?? options.limit),
+        cost: check.uint32("cost", options.cost ?? 1),
+      });
+      const result = await this.#execute("rateLimit", request, Effect.Once, scope);
+      return {
+        allowed: result.allowed,
+        remaining: result.remaining,
+        retryAfterMs: Math.round(result.retryAfterSeconds * 1000),
+        resetAfterMs: Math.round(result.resetAfterSeconds * 1000),
+      };
+    });
+  }
+
+  /** Acquires a lock, waiting until it is free or the signal aborts. Not reentrant. Use a strict namespace. */
+  lock(key: string, options: LockOptions = {}): Promise<Lock> {
+    return this.#lock(key, options, true) as Promise<Lock>;
+  }
+
+  /** Like `lock`, but returns undefined at once if another caller holds the lock. */
+  tryLock(key: string, options: LockOptions = {}): Promise<Lock | undefined> {
+    return this.#lock(key, options, false);
+  }
+
+  #call<R>(name: string, { signal }: CallOptions, run: (scope: Scope) => Promise<R>): Promise<R> {
+    return traced(this.core.tracer, name, signal, run);
+  }
+
+  #get(key: string, scope: Scope): Promise<T | undefined> {
+    return this.core.router
+      .submit<Buffer | undefined>(key, { kind: "get" }, Effect.None, scope)
+      .then(this.#values.decode);
+  }
+
+  #set(key: string, value: Buffer, options: SetOptions, scope: Scope): Promise<bigint | undefined> {
+    const ttlMs = check.duration("ttlMs", options.ttlMs);
+    const staleMs = check.duration("staleMs", options.staleMs);
+    const ifVersion = check.version(options.ifVersion);
+    const conditions = (options.ifAbsent ? 1 : 0) + (options.ifPresent ? 1 : 0) + (ifVersion ? 1 : 0);
+    if (conditions > 1) throw check.invalid("condition", "one of ifAbsent, ifPresent and ifVersion", "several");
+    if (!conditions && !options.tags) {
+      return this.core.router.submit(key, { kind: "set", value, ttlMs, staleMs }, Effect.Idempotent, scope);
+    }
+    const request = pb.SetRequest.create({
+      key,
+      value,
+      ttlSeconds: ttlMs / 1000,
+      staleSeconds: staleMs / 1000,
+      tags: check.tags(options.tags),
+      ifAbsent: options.ifAbsent || undefined,
+      ifPresent: options.ifPresent || undefined,
+      ifVersion,
+    });
+    const written = this.#execute("set", request, conditions ? Effect.Once : Effect.Idempotent, scope);
+    return written.then(({ outcome, version }) => (outcome === pb.SetOutcome.STORED ? version : undefined));
+  }
+
+  async #delete(key: string, ifVersion: bigint | undefined, scope: Scope): Promise<boolean> {
+    const request = pb.DeleteRequest.create({ key, ifVersion });
+    const { outcome } = await this.#execute("delete", request, ifVersion ? Effect.Once : Effect.Idempotent, scope);
+    return outcome === pb.DeleteOutcome.DELETED;
+  }
+
+  async #execute<K extends keyof pb.KeyOperation & keyof pb.KeyResult>(
+    kind: K,
+    request: pb.KeyOperation[K] & { key: string },
+    effect: Effect,
+    scope: Scope,
+  ): Promise<NonNullable<pb.KeyResult[K]>> {
+    const result = await this.core.router.operation(check.text("key", request.key), { [kind]: request }, effect, scope);
+    return result[kind]!;
+  }
+
+  async #invalidate(prefix: string, scope: Scope, invoke: Invoke<{ removed: bigint }>): Promise<number> {
+    return Number((await this.core.router.unary(prefix, Effect.Invalidation, scope, invoke)).removed);
+  }
+
+  #lock(key: string, options: LockOptions, wait: boolean): Promise<Lock | undefined> {
+    return this.#call("lock", options, (scope) => {
+      const ttlMs = check.duration("ttlMs", options.ttlMs ?? 30_000, 100, DAY_MS);
+      return new Claim(this.core.router, this.core.closed, check.text("key", key), ttlMs).acquire(wait, scope);
+    });
+  }
+}
+
+/** A client of one cluster, with JSON values. Create one for the whole process. */
+export class Client extends Cache implements AsyncDisposable {
+  readonly #closed: AbortController;
+  #closing?: Promise<void>;
+
+  /**
+   * Connects in the background, and discovers the other nodes.
+   *
+   * @param targets HOST:PORT of some nodes or of a load balancer, as an array or separated by commas.
+   */
+  constructor(targets: string | readonly string[], options: ClientOptions = {}) {
+    const settings = settingsOf(targets, options);
+    const closed = new AbortController();
+    const tracer = (options.tracerProvider ?? trace).getTracer("cacheservice");
+    const router = new Router(settings);
+    const loads = new Loads(router, closed.signal, settings.onError);
+    super({ router, loads, tracer, settings, closed: closed.signal }, json());
+    this.#closed = closed;
+  }
+
+  /**
+   * Returns a generated client, such as CollectionServiceClient, on the connection to the key's primary or another
+   * healthy node. Its calls do not fail over, so get a new one for each use. Do not close it.
+   */
+  stub<S>(service: Service<S>, key = "", { signal }: CallOptions = {}): Promise<S> {
+    const { router } = this.core;
+    return router
+      .unary<pb.CacheServiceClient>(String(key), Effect.None, { signal }, (stub, _, __, done) => done(null, stub))
+      .then((stub) => router.cluster.stub(service, stub));
+  }
+
+  /**
+   * Aborts loaders and releases their leases, waits for the calls in progress, and closes the connections.
+   * Locks that are still held are left to expire, because their holders may still be working.
+   */
+  close(): Promise<void> {
+    this.#closed.abort(new UnavailableError("the client is closed"));
+    return (this.#closing ??= this.core.loads.drain().then(() => this.core.router.close()));
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+}
+
+function settingsOf(targets: string | readonly string[], options: ClientOptions): RouterSettings & ValueSettings {
+  const { tls, token, compressAbove } = options;
+  const addresses = (typeof targets === "string" ? targets.split(",") : (targets ?? [])).map((each) => each.trim());
+  if (!addresses.length || !addresses.every((address) => /^(dns:\/\/\/)?[^\s/]+:\d+$|^unix:./.test(address))) {
+    throw check.invalid("targets", "one or more addresses of the form HOST:PORT", targets);
+  }
+  if (token !== undefined && !tls) throw check.invalid("tls", "given with a token", tls);
+  const pem = (text?: string | Buffer) => (text === undefined ? null : Buffer.from(text));
+  return {
+    targets: addresses,
+    timeoutMs: check.duration("timeoutMs", options.timeoutMs ?? 2000, 1, HOUR_MS),
+    credentials: tls ? credentials.createSsl(pem(tls.ca), pem(tls.key), pem(tls.cert)) : credentials.createInsecure(),
+    channelOptions: {
+      ...(tls?.serverName && { "grpc.ssl_target_name_override": tls.serverName }),
+      ...options.channelOptions,
+    },
+    token: typeof token === "string" ? () => token : token,
+    compressAbove: compressAbove === undefined ? Infinity : check.uint32("compressAbove", compressAbove),
+    maxValueBytes: check.uint32("maxValueBytes", options.maxValueBytes ?? 8 * MIB),
+    maxPendingBytes: check.uint32("maxPendingBytes", options.maxPendingBytes ?? 256 * MIB),
+    onError: options.onError ?? throttledWarnings(),
+  };
+}
+
+function throttledWarnings(): (error: CacheError) => void {
+  const quietUntil = new Map<string, number>();
+  return (error) => {
+    if (performance.now() < (quietUntil.get(error.reason) ?? 0)) return;
+    quietUntil.set(error.reason, performance.now() + MINUTE_MS);
+    process.emitWarning(error.message, "CacheServiceWarning", error.reason);
+  };
+}
+
+/** Like Promise.all, but rejects only when all writes have ended, so that none overtakes the caller's next one. */
+async function allEnded<T>(writes: Promise<T>[]): Promise<T[]> {
+  await Promise.allSettled(writes);
+  return Promise.all(writes);
+}

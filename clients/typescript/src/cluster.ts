@@ -1,0 +1,164 @@
+import * as grpc from "@grpc/grpc-js";
+import { Connection, type Listener } from "./connection.js";
+import { UnauthenticatedError, type CacheError } from "./errors.js";
+import { CacheServiceClient } from "./generated/cacheservice/v1/cache.js";
+import { ClusterServiceClient, type Topology } from "./generated/cacheservice/v1/cluster.js";
+import { Ring, ringMembers } from "./ring.js";
+
+const MIN_REFRESH_MS = 250;
+/** A member's address can change without a new ring epoch. */
+const MAX_REFRESH_MS = 5000;
+const CHANNEL_OPTIONS: grpc.ChannelOptions = {
+  "grpc.max_receive_message_length": 1024 * 1024 * 1024,
+  "grpc.enable_retries": 0,
+  "grpc.enable_channelz": 0,
+  "grpc.service_config_disable_resolution": 1,
+  "grpc.use_local_subchannel_pool": 1,
+  "grpc.initial_reconnect_backoff_ms": 50,
+  "grpc.max_reconnect_backoff_ms": 1000,
+  "grpc.dns_min_time_between_resolutions_ms": 1000,
+  "grpc.keepalive_time_ms": 10_000,
+  "grpc.keepalive_timeout_ms": 10_000,
+  "grpc-node.flow_control_window": 4 * 1024 * 1024,
+};
+
+export interface ClusterSettings {
+  targets: string[];
+  timeoutMs: number;
+  credentials: grpc.ChannelCredentials;
+  channelOptions: grpc.ChannelOptions;
+  token?: () => string;
+  onError(error: CacheError): void;
+}
+
+/** The constructor of a generated client, such as CollectionServiceClient. */
+export type Service<S> = new (address: string, credentials: grpc.ChannelCredentials, options: grpc.ClientOptions) => S;
+
+/** Keeps a connection to each target and each member of the ring. */
+export class Cluster {
+  readonly #connections = new Map<string, Connection>();
+  /** Connections to former members. They get no new calls, and are closed when idle. */
+  readonly #departed = new Set<Connection>();
+  #ring?: Ring;
+  #topology?: Topology;
+  #refreshedAt = -Infinity;
+
+  constructor(
+    private readonly settings: ClusterSettings,
+    private readonly listener: Listener,
+  ) {
+    for (const target of settings.targets) this.#connect(target);
+  }
+
+  get size(): number {
+    return this.#connections.size;
+  }
+
+  get connections(): Connection[] {
+    return [...this.#connections.values()];
+  }
+
+  get isDown(): boolean {
+    return this.connections.every((connection) => connection.isDown);
+  }
+
+  /** Returns the key's primary if it is healthy, or else the best open connection: any node forwards any key. */
+  choose(key: string, tried: Set<string> | undefined, now: number): Connection | undefined {
+    const primary = this.#connections.get(this.#ring?.primary(key)?.address ?? "");
+    if (primary?.isHealthy(now) && !tried?.has(primary.address)) return primary;
+    const open = this.connections.filter((each) => each.isOpen);
+    const responsive = open.filter((each) => each.isResponsive);
+    const untried = (responsive.length ? responsive : open).filter((each) => !tried?.has(each.address));
+    const healthy = untried.filter((each) => each.isHealthy(now));
+    const best = healthy.length ? healthy : untried;
+    return best[Math.floor(Math.random() * best.length)];
+  }
+
+  /** Returns a generated client on the channel of another one. */
+  stub<S>(service: Service<S>, other: grpc.Client): S {
+    const options = { channelOverride: other.getChannel(), interceptors: [this.#addHeaders] };
+    return new service("", this.settings.credentials, options);
+  }
+
+  /** Asks a node for the topology if it has reported another ring epoch, or if the last answer is old. */
+  refresh(connection: Connection, now: number, ringEpoch?: bigint): void {
+    const isCurrent = this.#topology && this.#topology.ringEpoch === ringEpoch;
+    if (now < this.#refreshedAt + (isCurrent ? MAX_REFRESH_MS : MIN_REFRESH_MS)) return;
+    this.#refreshedAt = now;
+    const options = { deadline: Date.now() + this.settings.timeoutMs };
+    this.stub(ClusterServiceClient, connection.stub).describe({}, new grpc.Metadata(), options, (_, response) => {
+      if (response?.topology && this.#trusts(connection, response.topology)) this.#apply(response.topology);
+    });
+  }
+
+  /** Whether the node may introduce a new cluster id. Elsewhere, another cluster has reused a member's address. */
+  mayReplaceCluster(connection: Connection): boolean {
+    return this.settings.targets.includes(connection.address) && this.connections.every((each) => !each.isOpen);
+  }
+
+  expire(now: number): void {
+    for (const connection of [...this.connections, ...this.#departed]) connection.expire(now);
+    this.#closeDeparted();
+  }
+
+  close(): void {
+    for (const connection of [...this.connections, ...this.#departed]) connection.close();
+    this.#connections.clear();
+    this.#departed.clear();
+  }
+
+  #trusts(connection: Connection, { clusterId }: Topology): boolean {
+    if (this.#connections.get(connection.address) !== connection) return false;
+    return !this.#topology || clusterId === this.#topology.clusterId || this.mayReplaceCluster(connection);
+  }
+
+  #apply(topology: Topology): void {
+    const addresses = ringMembers(topology).map((member) => member.address);
+    if (!addresses.length) return;
+    const hasMoved = this.#ring?.members.some((member, index) => member.address !== addresses[index]);
+    if (hasMoved || topology.ringEpoch !== this.#topology?.ringEpoch) this.#ring = new Ring(topology);
+    this.#topology = topology;
+    // The targets stay, because the members' own addresses may be unreachable from here.
+    const wanted = new Set([...addresses, ...this.settings.targets]);
+    for (const address of wanted) this.#connect(address);
+    for (const connection of this.connections.filter(({ address }) => !wanted.has(address))) {
+      this.#connections.delete(connection.address);
+      this.#departed.add(connection);
+    }
+    this.#closeDeparted();
+  }
+
+  #closeDeparted(): void {
+    for (const connection of this.#departed) {
+      if (!connection.isIdle) continue;
+      this.#departed.delete(connection);
+      connection.close();
+    }
+  }
+
+  #connect(address: string): void {
+    if (this.#connections.has(address)) return;
+    const options = { ...CHANNEL_OPTIONS, ...this.settings.channelOptions, interceptors: [this.#addHeaders] };
+    const stub = new CacheServiceClient(address, this.settings.credentials, options);
+    this.#connections.set(address, new Connection(address, stub, this.listener));
+  }
+
+  readonly #addHeaders: grpc.Interceptor = (options, nextCall) =>
+    new grpc.InterceptingCall(nextCall(options), {
+      start: (metadata, listener, next) => {
+        if (this.#topology) metadata.set("cacheservice-cluster", percentEncode(this.#topology.clusterId));
+        try {
+          if (this.settings.token) metadata.set("authorization", `Bearer ${this.settings.token().trim()}`);
+        } catch {
+          // The cause is left out, because it may contain the token.
+          this.settings.onError(new UnauthenticatedError("the token cannot be read, or is not printable ASCII"));
+        }
+        next(metadata, listener);
+      },
+    });
+}
+
+/** Encodes all but "/" and the unreserved characters of RFC 3986. Nodes compare the encoded form. */
+function percentEncode(text: string): string {
+  return text.replace(/[^\w.~/-]/gu, (found) => Buffer.from(found).toString("hex").toUpperCase().replace(/../g, "%$&"));
+}

@@ -1,0 +1,266 @@
+import { performance } from "node:perf_hooks";
+import type * as grpc from "@grpc/grpc-js";
+import { Metadata } from "@grpc/grpc-js";
+import { backoff } from "./abort.js";
+import { Batch } from "./batch.js";
+import { Effect, type Call, type Invoke } from "./call.js";
+import { NodeClock } from "./clock.js";
+import { DeadlineExceededError, UnauthenticatedError, UnavailableError, type CacheError } from "./errors.js";
+import * as pb from "./generated/cacheservice/v1/cache.js";
+import { CUT_OFF, fromCall, fromStatus, INCONCLUSIVE } from "./status.js";
+import { decodeResponse } from "./wire.js";
+
+const MAX_MESSAGE_CALLS = 1000;
+const MAX_MESSAGE_BYTES = 1024 * 1024;
+/** A node stops reading at this many batches without a response. */
+const MAX_BATCHES_IN_FLIGHT = 64;
+const MAX_BYTES_IN_FLIGHT = 4 * 1024 * 1024;
+/** The number of nodes behind one address whose clocks are remembered. */
+const MAX_CLOCKS = 64;
+const MAX_RECONNECT_PAUSE_MS = 1000;
+/** One refusal says little, because a load balancer may lead to another node the next time. */
+const FAILURES_UNTIL_DOWN = 4;
+const PENALTY_MS = 1000;
+
+/** How a connection reports to its router. */
+export interface Listener {
+  /** The stream has opened or ended. */
+  onStateChange(connection: Connection): void;
+  onResponse(connection: Connection, ringEpoch: bigint, now: number): void;
+  onResult(call: Call, result: unknown): void;
+  onFailure(call: Call, connection: Connection, error: CacheError): void;
+  /** The call was not sent, and needs routing again. */
+  onReturned(call: Call): void;
+  /** A lease was granted that no caller receives. */
+  onUnwantedLease(key: string, token: Buffer): void;
+}
+
+/**
+ * The channel to one address, with an Exchange stream that reopens by itself.
+ * All calls of one turn of the event loop are sent together.
+ */
+export class Connection {
+  /** Why the last stream ended. */
+  error?: CacheError;
+  #stream?: grpc.ClientDuplexStream<pb.ExchangeRequest, pb.ExchangeResponse>;
+  /** The clock of the stream's node. The stream counts as open once it is known. */
+  #clock?: NodeClock;
+  /** The clocks for unary calls by their ids, since a load balancer may pass each call to another node. */
+  readonly #unaryClocks = new Map<string, NodeClock>();
+  #unaryCalls = 0;
+  readonly #queue: Call[] = [];
+  readonly #inFlight = new Map<number, Batch>();
+  #bytesInFlight = 0;
+  #lastBatchId = 0;
+  #flushing?: NodeJS.Immediate;
+  #reopening?: NodeJS.Timeout;
+  #failures = 0;
+  /** Whether a batch has expired since the last response. A node that wakes up answers it, so it needs no probe. */
+  #isSilent = false;
+  #penalizedUntil = 0;
+
+  constructor(
+    readonly address: string,
+    readonly stub: pb.CacheServiceClient,
+    private readonly listener: Listener,
+  ) {
+    this.#open();
+  }
+
+  get isOpen(): boolean {
+    return this.#clock !== undefined;
+  }
+
+  get isResponsive(): boolean {
+    return this.isOpen && !this.#isSilent;
+  }
+
+  get isDown(): boolean {
+    return !this.isOpen && this.#failures >= FAILURES_UNTIL_DOWN;
+  }
+
+  get isIdle(): boolean {
+    return !this.#unaryCalls && !this.#queue.length && [...this.#inFlight.values()].every((batch) => batch.isExpired);
+  }
+
+  get #isFull(): boolean {
+    return this.#inFlight.size >= MAX_BATCHES_IN_FLIGHT || this.#bytesInFlight >= MAX_BYTES_IN_FLIGHT;
+  }
+
+  isHealthy(now: number): boolean {
+    return this.isResponsive && now >= this.#penalizedUntil;
+  }
+
+  /** Makes one attempt at the call. The connection must be open. */
+  send(call: Call): void {
+    if (call.request.kind === "unary") return this.#sendUnary(call, call.request.invoke);
+    this.#queue.push(call);
+    this.#flushing ??= setImmediate(this.#flush);
+  }
+
+  /** Fails the attempts that have expired, and returns the calls that cannot be sent. */
+  expire(now: number): void {
+    for (const batch of this.#inFlight.values()) {
+      if (batch.isExpired || now < batch.expiresAt) continue;
+      batch.isExpired = this.#isSilent = true;
+      this.#fail(batch.calls, new DeadlineExceededError(`${this.address} did not respond in time`), true);
+    }
+    if (this.#isFull) this.#returnQueue();
+  }
+
+  /** Closes the channel. No caller may be waiting for it. */
+  close(): void {
+    clearTimeout(this.#reopening);
+    this.#cancelStream();
+    this.stub.close();
+  }
+
+  #open(): void {
+    const { path, requestSerialize } = pb.CacheServiceService.exchange;
+    const stream = (this.#stream = this.stub.makeBidiStreamRequest(path, requestSerialize, decodeResponse));
+    stream.on("metadata", (headers: Metadata) => {
+      const reading = Number(headers.get("cacheservice-clock-ms")[0]);
+      if (stream !== this.#stream || !Number.isSafeInteger(reading)) return;
+      this.#clock = new NodeClock(reading, performance.now());
+      this.#isSilent = false;
+      this.listener.onStateChange(this);
+    });
+    stream.on("data", (response: pb.ExchangeResponse) => {
+      if (stream === this.#stream) this.#receive(response);
+    });
+    stream.on("error", (status: grpc.ServiceError) => {
+      if (stream === this.#stream) this.#reopen(fromCall(this.address, status), true);
+    });
+    stream.on("end", () => {
+      if (stream === this.#stream) this.#reopen(new UnavailableError(`${this.address} is stopping`), false);
+    });
+  }
+
+  #cancelStream(): void {
+    const stream = this.#stream;
+    this.#stream = this.#clock = undefined;
+    stream?.cancel();
+  }
+
+  #reopen(error: CacheError, maybeExecuted: boolean): void {
+    this.error = error;
+    this.#failures = this.isOpen ? 1 : this.#failures + 1;
+    this.#cancelStream();
+    this.#reopening = setTimeout(() => this.#open(), backoff(this.#failures, MAX_RECONNECT_PAUSE_MS));
+    const calls = [...this.#inFlight.values()].flatMap((batch) => (batch.isExpired ? [] : batch.calls));
+    this.#inFlight.clear();
+    this.#bytesInFlight = 0;
+    if (maybeExecuted) for (const call of calls) call.lostUntil = Math.max(call.lostUntil, call.inFlightUntil);
+    // The next stream presents the current token.
+    const failure = error instanceof UnauthenticatedError ? new UnavailableError(error.message) : error;
+    this.#fail(calls, failure, maybeExecuted);
+    this.#returnQueue();
+    this.listener.onStateChange(this);
+  }
+
+  #returnQueue(): void {
+    for (const call of this.#queue.splice(0)) this.listener.onReturned(call);
+  }
+
+  readonly #flush = (): void => {
+    this.#flushing = undefined;
+    while (this.#stream && this.#clock && this.#queue.length && !this.#isFull) {
+      const now = performance.now();
+      const requests = [];
+      for (const batch of Batch.group(this.#takeMessage(now), now)) {
+        this.#inFlight.set(++this.#lastBatchId, batch);
+        this.#bytesInFlight += batch.bytes;
+        requests.push(batch.request(BigInt(this.#lastBatchId), this.#clock.deadline(batch.expiresAt)));
+      }
+      if (requests.length) this.#stream.write(Object.assign(requests[0], { more: requests.slice(1) }));
+    }
+  };
+
+  /** Removes the calls for one message from the queue. */
+  #takeMessage(now: number): Call[] {
+    const limit = Math.min(MAX_MESSAGE_CALLS, this.#queue.length);
+    let count = 1;
+    let bytes = this.#queue[0].bytes;
+    while (count < limit && (bytes += this.#queue[count].bytes) <= MAX_MESSAGE_BYTES) count++;
+    const calls = [];
+    for (const call of this.#queue.splice(0, count)) {
+      if (call.isSettled || now >= call.deadline) this.listener.onReturned(call);
+      else calls.push(call);
+    }
+    return calls;
+  }
+
+  #receive(response: pb.ExchangeResponse): void {
+    const now = performance.now();
+    this.#isSilent = false;
+    this.#clock?.observe(Number(response.clockMs), now);
+    const batch = this.#inFlight.get(Number(response.batchId));
+    if (!batch) return;
+    let refusal, results, errors;
+    try {
+      refusal = response.refused && fromStatus(response.refused);
+      results = refusal ? [] : batch.results(response);
+      errors = new Map(response.errors.map(({ index, status }) => [index, fromStatus(status!)]));
+    } catch (cause) {
+      return this.#reopen(new UnavailableError(`${this.address} sent a malformed response`, { cause }), true);
+    }
+    if (refusal instanceof UnauthenticatedError) return this.#reopen(refusal, true);
+    this.#inFlight.delete(Number(response.batchId));
+    this.#bytesInFlight -= batch.bytes;
+    if (this.#queue.length) this.#flushing ??= setImmediate(this.#flush);
+    this.listener.onResponse(this, response.ringEpoch, now);
+    for (const { index, token } of response.get?.leases ?? []) {
+      const call = batch.calls[index];
+      if (call && (batch.isExpired || call.isSettled || errors.has(index)))
+        this.listener.onUnwantedLease(call.key, token);
+    }
+    if (batch.isExpired) return;
+    if (refusal) return this.#fail(batch.calls, refusal, false);
+    batch.calls.forEach((call, row) => {
+      const error = errors.get(row);
+      if (error) this.#fail([call], error, INCONCLUSIVE.has(error.reason));
+      else this.#succeed(call, results[row]);
+    });
+  }
+
+  #sendUnary(call: Call, invoke: Invoke<unknown>): void {
+    const now = performance.now();
+    const expiresAt = (call.inFlightUntil = call.attemptExpiry(now));
+    const metadata = new Metadata();
+    if (call.traceparent) metadata.set("traceparent", call.traceparent);
+    if (call.effect !== Effect.None) {
+      const deadlines = Array.from(this.#unaryClocks, ([id, clock]) => `${id}=${clock.deadline(expiresAt)}`);
+      metadata.set("cacheservice-deadline", deadlines.join() || "unknown");
+    }
+    this.#unaryCalls++;
+    invoke(this.stub, metadata, { deadline: Date.now() + Math.ceil(expiresAt - now) }, (status, response) => {
+      this.#unaryCalls--;
+      if (!status) return this.#succeed(call, response);
+      const error = fromCall(this.address, status);
+      const maybeExecuted = INCONCLUSIVE.has(error.reason);
+      // An old reading shortens every deadline, so it may be the cause of a timeout.
+      if (maybeExecuted || this.#unaryClocks.size >= MAX_CLOCKS) this.#unaryClocks.clear();
+      const { clock_id: id, clock_ms: reading } = error.metadata;
+      if (id) this.#unaryClocks.set(encodeURIComponent(id), new NodeClock(Number(reading), performance.now()));
+      if (maybeExecuted) {
+        call.lostUntil = Math.max(call.lostUntil, expiresAt);
+        this.#penalizedUntil = performance.now() + PENALTY_MS;
+      }
+      this.#fail([call], error, maybeExecuted);
+    });
+  }
+
+  #succeed(call: Call, result: unknown): void {
+    call.inFlightUntil = 0;
+    this.listener.onResult(call, result);
+  }
+
+  #fail(calls: Call[], error: CacheError, maybeExecuted: boolean): void {
+    if (CUT_OFF.has(error.reason) && !error.metadata.resend) this.#penalizedUntil = performance.now() + PENALTY_MS;
+    for (const call of calls) {
+      call.inFlightUntil = 0;
+      call.maybeExecuted ||= maybeExecuted;
+      this.listener.onFailure(call, this, error);
+    }
+  }
+}

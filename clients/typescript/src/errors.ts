@@ -1,0 +1,61 @@
+/** The base class of the client's errors. A miss or a failed condition is a result, not an error. */
+export class CacheError extends Error {
+  override readonly name: string = this.constructor.name;
+  /** The reason of errors that have no more specific one. */
+  static readonly reason: string = "INTERNAL";
+  /** The exact cause, the same in all languages: for example NOT_A_COUNTER. */
+  readonly reason: string;
+  /** Details, such as `field`, `bound` and `retry_after_ms`. */
+  readonly metadata: Readonly<Record<string, string>>;
+
+  constructor(message: string, options: { reason?: string; metadata?: Record<string, string>; cause?: unknown } = {}) {
+    super(message, options);
+    this.reason = options.reason || new.target.reason;
+    this.metadata = options.metadata ?? {};
+  }
+}
+
+/** An argument is out of bounds. A retry cannot succeed. */
+export class InvalidArgumentError extends CacheError {
+  static override readonly reason = "INVALID_ARGUMENT";
+}
+
+/** The nodes accept neither the client's certificate nor its token. */
+export class UnauthenticatedError extends CacheError {
+  static override readonly reason = "UNAUTHENTICATED";
+}
+
+/** The caller lacks a right that the operation needs. */
+export class PermissionDeniedError extends CacheError {
+  static override readonly reason = "PERMISSION_DENIED";
+}
+
+/** The key's state forbids the operation: NOT_A_COUNTER, COUNTER_OVERFLOW, WRONG_KIND or LOCK_LOST. */
+export class FailedPreconditionError extends CacheError {
+  static override readonly reason = "FAILED_PRECONDITION";
+}
+
+/** A limit on load, memory or size was reached, in a node or in the client: for example OVERLOADED. */
+export class ResourceExhaustedError extends CacheError {
+  static override readonly reason = "RESOURCE_EXHAUSTED";
+}
+
+/** No node can serve the call at present, or the client is closed. */
+export class UnavailableError extends CacheError {
+  static override readonly reason: string = "UNAVAILABLE";
+}
+
+/** An increment, a rate limit or a conditional write may have been executed. A retry could apply it twice. */
+export class OutcomeUnknownError extends UnavailableError {
+  static override readonly reason = "OUTCOME_UNKNOWN";
+}
+
+/** The timeout has passed. An unconditional write may have been executed. */
+export class DeadlineExceededError extends CacheError {
+  static override readonly reason = "DEADLINE_EXCEEDED";
+}
+
+/** Another caller's loader failed, or the namespace throttles loads. See `metadata.retry_after_ms`. */
+export class LoadFailedError extends CacheError {
+  static override readonly reason = "LOAD_FAILED";
+}

@@ -1,0 +1,62 @@
+import { EventEmitter } from "node:events";
+import { Client, type Cache } from "./client.js";
+import type { ClientOptions } from "./options.js";
+import { text } from "./values.js";
+
+export interface KeyvStoreOptions extends ClientOptions {
+  /** The start of all keys, which selects the namespace of the nodes' settings; by default "keyv:". */
+  prefix?: string;
+}
+
+/** A storage adapter for Keyv 5. Each Keyv instance needs its own store, but stores can share a client. */
+export class KeyvStore extends EventEmitter {
+  readonly opts = { dialect: "cacheservice" };
+  /** Set by Keyv. */
+  namespace?: string;
+  readonly #cache: Cache<string>;
+  readonly #ownClient?: Client;
+  readonly #prefix: string;
+
+  /** Takes a client, or the targets for a new one. `disconnect` closes only a client that the store has created. */
+  constructor(client: Client | string | readonly string[], options: KeyvStoreOptions = {}) {
+    super();
+    this.#cache = (client instanceof Client ? client : (this.#ownClient = new Client(client, options))).typed(text);
+    this.#prefix = options.prefix ?? "keyv:";
+  }
+
+  get<Value>(key: string): Promise<Value | undefined> {
+    return this.#cache.get(this.#key(key)) as Promise<Value | undefined>;
+  }
+
+  getMany<Value>(keys: string[]): Promise<(Value | undefined)[]> {
+    return Promise.all(keys.map((key) => this.get<Value>(key)));
+  }
+
+  async set(key: string, value: string, ttlMs = 0): Promise<boolean> {
+    if (ttlMs < 0) await this.delete(key);
+    else await this.#cache.set(this.#key(key), value, { ttlMs });
+    return true;
+  }
+
+  delete(key: string): Promise<boolean> {
+    return this.#cache.delete(this.#key(key));
+  }
+
+  async deleteMany(keys: string[]): Promise<boolean> {
+    return (await this.#cache.deleteMany(keys.map((key) => this.#key(key)))) > 0;
+  }
+
+  /** Removes the entries of this Keyv namespace, and no others. */
+  async clear(): Promise<void> {
+    await this.#cache.invalidatePrefix(this.#key(""));
+  }
+
+  async disconnect(): Promise<void> {
+    await this.#ownClient?.close();
+  }
+
+  /** Adds the namespace, because Keyv's own prefix is optional, and the one of "a" also matches "a:b". */
+  #key(key: string): string {
+    return `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}:${key}`;
+  }
+}

@@ -1,0 +1,275 @@
+// Read-through with leases (Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013).
+
+import { performance } from "node:perf_hooks";
+import { inspect } from "node:util";
+import { abortable, backoff, onAbort, sleep } from "./abort.js";
+import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
+import { invalid } from "./checks.js";
+import { DeadlineExceededError, LoadFailedError, UnavailableError, type CacheError } from "./errors.js";
+import * as pb from "./generated/cacheservice/v1/cache.js";
+import type { Router } from "./router.js";
+import { isOutage } from "./status.js";
+import type { Values } from "./values.js";
+
+const MAX_POLL_MS = 1000;
+const MAX_POLL_PAUSE_MS = 500;
+/** The longest delay after another caller's failed load that a new caller waits out: the delay after one failure. */
+const MAX_RETRY_DELAY_MS = 250;
+const MAX_THROTTLED_MS = 10_000;
+/** With this many loads in progress, stale values are returned without a refresh. */
+const MAX_LOADS_FOR_REFRESH = 1000;
+const MAX_ERROR_BYTES = 1024;
+
+/**
+ * Loads a value from its origin; null or undefined means that there is none. Other callers may depend on the load,
+ * so the signal is not the caller's: it aborts after `loadTimeoutMs`, or when the client closes.
+ */
+export type Loader<T> = (signal: AbortSignal) => T | null | undefined | PromiseLike<T | null | undefined>;
+
+/** The checked arguments of one call of `getOrLoad`. */
+export interface Job<T> {
+  key: string;
+  loader: Loader<T>;
+  values: Values<T>;
+  scope: Scope;
+  entry: Pick<pb.SetRequest, "ttlSeconds" | "staleSeconds" | "staleIfErrorSeconds" | "tags">;
+  absentTtlSeconds: number;
+  loadTimeoutMs: number;
+}
+
+/** A result that several callers share. */
+interface Shared extends LeasedRead {
+  /** A time at which the result was current. Callers that began later may have deleted the key, so they read again. */
+  asOf: number;
+}
+
+/**
+ * Loads each missing value once. Every caller reads for itself, and the key's primary gives one of them the lease.
+ * The others share that load if it runs in this process, or else one long poll.
+ */
+export class Loads {
+  /** The latest load of each key. */
+  readonly #latest = new Map<string, Promise<Shared>>();
+  readonly #running = new Set<Promise<Shared>>();
+  readonly #polls = new Map<string, Promise<Shared | undefined>>();
+  #throttledUntil = 0;
+
+  constructor(
+    private readonly router: Router,
+    private readonly closed: AbortSignal,
+    private readonly onError: (error: CacheError) => void,
+  ) {}
+
+  async get<T>(job: Job<T>): Promise<T | undefined> {
+    const { key, values, scope } = job;
+    const began = performance.now();
+    let hasRemoved = false;
+    let read = await this.#read(job); // Undefined while the cache cannot be used.
+    for (let round = 0; ; round++) {
+      const lease = read && claim(read);
+      const value = values.decode(read?.data);
+      if (read?.found && (value !== undefined || !read.data)) {
+        if (lease) this.#refresh(job, lease);
+        return value;
+      }
+      if (lease || (!read && !this.#latest.has(key))) {
+        return values.decode((await abortable(this.#start(job, lease), scope.signal)).data);
+      }
+      if (read?.found) {
+        // If the value is undecodable again, its writer is still active: load without the cache.
+        if (!hasRemoved) await this.#removeUndecodable(job);
+        read = hasRemoved ? undefined : await this.#read(job);
+        hasRemoved = true;
+      } else if (read?.failure && !read.failure.mayWait) {
+        if (round || read.failure.retryAfterMs > MAX_RETRY_DELAY_MS) throw loadFailed(read.failure);
+        await sleep(read.failure.retryAfterMs + 1, scope.signal);
+        read = await this.#read(job);
+      } else {
+        if (read?.failure && performance.now() > began + MAX_THROTTLED_MS) throw loadFailed(read.failure);
+        const shared = await abortable(this.#latest.get(key) ?? this.#poll(job, round), scope.signal);
+        read = read && shared?.found && shared.asOf < began ? await this.#read(job) : shared;
+      }
+    }
+  }
+
+  /** Waits until all loads have ended, and have filled or released their leases. */
+  async drain(): Promise<void> {
+    await Promise.allSettled(this.#running);
+  }
+
+  #read({ key, scope }: Job<unknown>): Promise<LeasedRead | undefined> {
+    scope.signal?.throwIfAborted();
+    const { outage } = this.router;
+    const read = outage
+      ? Promise.reject(outage)
+      : this.router.submit<LeasedRead>(key, { kind: "lease" }, Effect.None, scope);
+    return read.then(this.#noteThrottling, this.#bypass);
+  }
+
+  readonly #noteThrottling = (read: LeasedRead): LeasedRead => {
+    if (read.failure?.mayWait) this.#throttledUntil = performance.now() + MAX_THROTTLED_MS;
+    return read;
+  };
+
+  /** Lets a caller load without the cache after an outage, unless the nodes have been protecting the origin. */
+  readonly #bypass = (cause: unknown): undefined => {
+    this.closed.throwIfAborted();
+    if (!isOutage(cause)) throw cause;
+    if (performance.now() < this.#throttledUntil) throw new LoadFailedError("loads are throttled", { cause });
+    this.onError(new UnavailableError(`loading without the cache: ${cause.message}`, { cause }));
+  };
+
+  /** Waits a while for another process's load. It is a unary call, because a batch would wait for all its keys. */
+  #poll({ key, scope: { traceparent } }: Job<unknown>, round: number): Promise<Shared | undefined> {
+    const poll = async (): Promise<Shared> => {
+      const asOf = performance.now();
+      const response = await this.router.unary<pb.GetResponse>(key, Effect.None, { traceparent }, (stub, ...rest) => {
+        const waitMs = Math.max(0, Math.min(MAX_POLL_MS, (rest[1].deadline - Date.now()) >> 1));
+        stub.get(pb.GetRequest.create({ key, lease: { waitMs } }), ...rest);
+      });
+      const read: Shared = { ...leasedRead(response.outcome, response.value), failure: response.loadFailure, asOf };
+      this.#noteThrottling(read);
+      if (response.leaseToken.length) {
+        read.lease = { token: response.leaseToken, leaseMs: response.leaseMs };
+        // By then a caller has claimed the lease, unless all have been cancelled.
+        setImmediate(() => claim(read) && this.router.onUnwantedLease(key, response.leaseToken));
+      } else if (!read.found && (read.failure?.mayWait ?? true)) {
+        // A node with too many waiting callers responds at once.
+        await sleep(Math.max(0, asOf + backoff(round, MAX_POLL_PAUSE_MS) - performance.now()));
+      }
+      return read;
+    };
+    const shared =
+      this.#polls.get(key) ??
+      poll()
+        .catch(this.#bypass)
+        .finally(() => this.#polls.delete(key));
+    this.#polls.set(key, shared);
+    return shared;
+  }
+
+  async #removeUndecodable({ key, values, scope }: Job<unknown>): Promise<void> {
+    try {
+      const { get } = await this.router.operation(key, { get: pb.GetRequest.create({ key }) }, Effect.None, scope);
+      if (!get || !hasValue(get.outcome) || values.decode(get.value) !== undefined) return;
+      const request = pb.DeleteRequest.create({ key, ifVersion: get.version });
+      await this.router.operation(key, { delete: request }, Effect.Once, scope);
+    } catch (error) {
+      if (!isOutage(error)) throw error;
+    }
+  }
+
+  #refresh<T>(job: Job<T>, lease: Lease): void {
+    if (this.#running.size >= MAX_LOADS_FOR_REFRESH) return this.router.onUnwantedLease(job.key, lease.token);
+    this.#start(job, lease).catch((cause) => this.#report("a refresh failed", cause));
+  }
+
+  #start<T>(job: Job<T>, lease: Lease | undefined): Promise<Shared> {
+    const { key } = job;
+    const renew = (leaseToken: Buffer) =>
+      this.router
+        .operation(key, { renew: { key, leaseToken } }, Effect.None)
+        .catch((cause) => this.#report("a lease was not renewed", cause));
+    const renewals = lease && setInterval(renew, lease.leaseMs / 3, lease.token);
+    const load = this.#load(job, lease).finally(() => {
+      clearInterval(renewals);
+      this.#running.delete(load);
+      if (this.#latest.get(key) === load) this.#latest.delete(key);
+    });
+    this.#running.add(load);
+    this.#latest.set(key, load);
+    return load;
+  }
+
+  async #load<T>(job: Job<T>, lease: Lease | undefined): Promise<Shared> {
+    const began = performance.now();
+    let data;
+    try {
+      data = await this.#callLoader(job);
+    } catch (error) {
+      return this.#release(job, lease, error);
+    }
+    return { found: true, data, asOf: lease ? await this.#fill(job, lease, data, began) : began };
+  }
+
+  async #callLoader<T>({ loader, values, loadTimeoutMs }: Job<T>): Promise<Buffer | undefined> {
+    this.closed.throwIfAborted();
+    const controller = new AbortController();
+    const unsubscribe = onAbort(this.closed, () => controller.abort(this.closed.reason));
+    const expire = () => controller.abort(new DeadlineExceededError(`the loader took over ${loadTimeoutMs} ms`));
+    const timer = setTimeout(expire, loadTimeoutMs);
+    try {
+      const value = await abortable(Promise.resolve(loader(controller.signal)), controller.signal);
+      if (value === undefined || value === null) return undefined;
+      const data = values.encode(value);
+      if (values.decode(data) === undefined) throw invalid("value", "decodable by the codec", "an undecodable one");
+      return data;
+    } finally {
+      clearTimeout(timer);
+      unsubscribe();
+    }
+  }
+
+  /** Stores a loaded value or absence. Returns the latest time at which it is known to have been current. */
+  async #fill(job: Job<unknown>, lease: Lease, value: Buffer | undefined, began: number): Promise<number> {
+    const { key, entry } = job;
+    const now = performance.now();
+    const fields = value
+      ? { ...entry, value, loadSeconds: (now - began) / 1000 }
+      : { absent: true, ttlSeconds: job.absentTtlSeconds, tags: entry.tags };
+    const set = pb.SetRequest.create({ key, leaseToken: lease.token, ...fields });
+    try {
+      const result = await this.router.operation(key, { set }, Effect.Idempotent, {
+        traceparent: job.scope.traceparent,
+      });
+      if (result.set!.reason === pb.NotStoredReason.LEASE_VOID) return -Infinity;
+      return result.set!.reason === pb.NotStoredReason.LEASE_UNKNOWN ? began : now;
+    } catch (cause) {
+      this.#report("a loaded value was not cached", cause);
+      this.router.onUnwantedLease(key, lease.token);
+      return began;
+    }
+  }
+
+  /** Ends a failed load. Returns a stale entry if the node offers one, and otherwise throws the loader's error. */
+  async #release({ key, scope, values }: Job<unknown>, lease: Lease | undefined, error: unknown): Promise<Shared> {
+    const asOf = performance.now();
+    // The loader may have failed only because its caller is gone. The next caller then loads.
+    const isAbandoned = scope.signal?.aborted || this.closed.aborted;
+    if (lease) {
+      const release = { key, leaseToken: lease.token, error: isAbandoned ? "" : describe(error) };
+      const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
+      const fallback = result?.release?.fallback;
+      const read = fallback && leasedRead(fallback.outcome, fallback.value);
+      if (read?.found && (!read.data || values.decode(read.data) !== undefined)) {
+        this.#report("serving a stale value, because its loader failed", error);
+        return { ...read, asOf };
+      }
+    }
+    if (scope.signal?.aborted) return { found: false, asOf };
+    throw error;
+  }
+
+  #report(message: string, cause: unknown): void {
+    if (!this.closed.aborted) this.onError(new LoadFailedError(`${message}: ${describe(cause)}`, { cause }));
+  }
+}
+
+/** Takes the lease out of a read, so that only one of the callers that share the read gets it. */
+function claim(read: LeasedRead): Lease | undefined {
+  const { lease } = read;
+  read.lease = undefined;
+  return lease;
+}
+
+function loadFailed({ error, retryAfterMs }: pb.LoadFailure): LoadFailedError {
+  return new LoadFailedError(`the value could not be loaded: ${error}`, {
+    metadata: { retry_after_ms: `${retryAfterMs}` },
+  });
+}
+
+/** Formats a loader's error for callers in other processes. */
+function describe(error: unknown): string {
+  const text = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error);
+  return text.slice(0, new TextEncoder().encodeInto(text, new Uint8Array(MAX_ERROR_BYTES)).read);
+}

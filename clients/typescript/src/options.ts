@@ -1,0 +1,97 @@
+import type { ChannelOptions } from "@grpc/grpc-js";
+import type { TracerProvider } from "@opentelemetry/api";
+import type { CacheError } from "./errors.js";
+
+export interface ClientOptions {
+  /** The time for each call, including failover: 1 ms to an hour, by default 2,000. It does not limit loads. */
+  timeoutMs?: number;
+  /** Turns on TLS. With `{}`, the client trusts the certificate authorities of Node.js. */
+  tls?: TlsOptions;
+  /** A bearer token, or a function that returns the current one. Requires `tls`. */
+  token?: string | (() => string);
+  /** Values of more bytes are compressed with zlib; by default none. Compressed values are always readable. */
+  compressAbove?: number;
+  /** The nodes' setting max_value_bytes; by default 8 MiB. */
+  maxValueBytes?: number;
+  /** The memory for calls in progress, by default 256 MiB. Further calls fail with the reason OVERLOADED. */
+  maxPendingBytes?: number;
+  /**
+   * Gets the errors that reach no caller: a load without the cache, a failed refresh, an undecodable value.
+   * It must not throw. By default, one error of each reason per minute becomes a process warning.
+   */
+  onError?: (error: CacheError) => void;
+  /** The source of spans; by default OpenTelemetry's global provider. */
+  tracerProvider?: TracerProvider;
+  /** Overrides options of the grpc-js channels. */
+  channelOptions?: ChannelOptions;
+}
+
+/** Certificates and keys are PEM contents, not paths. */
+export interface TlsOptions {
+  /** The authority that has signed the nodes' certificates. */
+  ca?: string | Buffer;
+  /** The client's certificate for mutual TLS. Requires `key`. */
+  cert?: string | Buffer;
+  key?: string | Buffer;
+  /** A name in every node's certificate, to check instead of the node's address. */
+  serverName?: string;
+}
+
+export interface CallOptions {
+  /** Rejects the call with the signal's reason. A write may still happen, but not after a later write of its key. */
+  signal?: AbortSignal;
+}
+
+/** Durations are 0 to ten years. */
+export interface WriteOptions extends CallOptions {
+  /** How long the entry is fresh. 0 or absent means the namespace's default, or else no expiry. */
+  ttlMs?: number;
+  /** How long the entry is still served after `ttlMs`, while `getOrLoad` refreshes it in the background. */
+  staleMs?: number;
+  /** Labels for `invalidateTag`: at most 16, each of 1 to 128 bytes. */
+  tags?: readonly string[];
+}
+
+/** At most one condition may be given. */
+export interface SetOptions extends WriteOptions {
+  ifAbsent?: boolean;
+  ifPresent?: boolean;
+  /** Stores only if the entry has this version (compare and swap). */
+  ifVersion?: bigint;
+}
+
+export interface DeleteOptions extends CallOptions {
+  /** Deletes only if the entry has this version. */
+  ifVersion?: bigint;
+}
+
+export interface IncrementOptions extends CallOptions {
+  /** The value of a new counter before the addition; by default 0. */
+  initial?: number | bigint;
+  /** The time to live of a counter that has none yet. */
+  ttlMs?: number;
+}
+
+export interface LoadOptions extends WriteOptions {
+  /** How long after `ttlMs` the entry is returned if its loader fails. */
+  staleIfErrorMs?: number;
+  /** How long to remember that the origin has no value; by default the namespace's absent_ttl_seconds. */
+  absentTtlMs?: number;
+  /** The time after which this caller's loader counts as failed: 1 ms to a day, by default five minutes. */
+  loadTimeoutMs?: number;
+}
+
+export interface LockOptions extends CallOptions {
+  /** How long the lock outlives a holder that has died: 100 ms to a day, by default 30 seconds. */
+  ttlMs?: number;
+}
+
+export interface RateLimitOptions extends CallOptions {
+  /** The tokens per period, at least 1. */
+  limit: number;
+  periodMs: number;
+  /** The size of the bucket; by default `limit`. */
+  burst?: number;
+  /** The tokens to take, at most `burst`; by default 1. */
+  cost?: number;
+}

@@ -1,0 +1,178 @@
+import { performance } from "node:perf_hooks";
+import { AbandonedWrites } from "./abandoned.js";
+import { backoff, onAbort } from "./abort.js";
+import { Call, Effect, type Invoke, type Request, type Scope } from "./call.js";
+import { Cluster, type ClusterSettings } from "./cluster.js";
+import type { Connection, Listener } from "./connection.js";
+import * as errors from "./errors.js";
+import type * as pb from "./generated/cacheservice/v1/cache.js";
+import { isOutage, RETRYABLE } from "./status.js";
+
+/** The interval at which deadlines are checked while there are calls. It saves a timer for each call. */
+const CHECK_MS = 20;
+const MAX_RETRY_PAUSE_MS = 200;
+
+export interface RouterSettings extends ClusterSettings {
+  maxPendingBytes: number;
+}
+
+/** Sends each call to its key's primary, and fails over to other nodes until the call's deadline. */
+export class Router implements Listener {
+  readonly cluster: Cluster;
+  /** The error of a call that no node has answered. It is cleared when any node responds. */
+  outage?: errors.CacheError;
+  readonly #abandoned = new AbandonedWrites();
+  /** Calls that wait for a connection, an abandoned write, or their next round. */
+  readonly #waiting: Call[] = [];
+  #pendingBytes = 0;
+  #checking?: NodeJS.Timeout;
+  /** Set once the router is closing. */
+  #onDrained?: () => void;
+
+  constructor(private readonly settings: RouterSettings) {
+    this.cluster = new Cluster(settings, this);
+  }
+
+  /** Executes a request. `T` is the type that `Batch.results` has for its kind. */
+  submit<T>(key: string, request: Request, effect: Effect, { signal, traceparent }: Scope): Promise<T> {
+    return new Promise<unknown>((resolve, reject) => {
+      signal?.throwIfAborted();
+      if (this.#onDrained) throw new errors.UnavailableError("the client is closed");
+      const { timeoutMs, maxPendingBytes } = this.settings;
+      const now = performance.now();
+      const call = new Call(key, request, effect, now + timeoutMs, traceparent, resolve, reject);
+      if (this.#pendingBytes + call.bytes > maxPendingBytes) {
+        const message = `the calls in progress exceed maxPendingBytes, ${maxPendingBytes}`;
+        throw new errors.ResourceExhaustedError(message, { reason: "OVERLOADED" });
+      }
+      this.#pendingBytes += call.bytes;
+      if (signal) call.unsubscribe = onAbort(signal, () => this.#reject(call, signal.reason));
+      this.#checking ??= setInterval(this.#scheduleCheck, CHECK_MS);
+      this.#route(call, now);
+    }) as Promise<T>;
+  }
+
+  operation(key: string, operation: pb.KeyOperation, effect: Effect, scope: Scope = {}): Promise<pb.KeyResult> {
+    return this.submit(key, { kind: "operation", operation }, effect, scope);
+  }
+
+  unary<T>(key: string, effect: Effect, scope: Scope, invoke: Invoke<T>): Promise<T> {
+    return this.submit(key, { kind: "unary", invoke }, effect, scope);
+  }
+
+  /** Refuses new calls, waits for the others, and closes all connections. Must be called only once. */
+  async close(): Promise<void> {
+    await new Promise<void>((resolve) => {
+      this.#onDrained = resolve;
+      if (!this.#pendingBytes) resolve();
+    });
+    clearInterval(this.#checking);
+    this.cluster.close();
+  }
+
+  onStateChange(connection: Connection): void {
+    const now = performance.now();
+    if (connection.isOpen) this.outage = undefined;
+    const mayBeNewCluster = connection.error?.reason === "NOT_READY" && this.cluster.mayReplaceCluster(connection);
+    if (connection.isOpen || (connection.isDown && mayBeNewCluster)) this.cluster.refresh(connection, now);
+    this.#routeWaiting(now);
+  }
+
+  onResponse(connection: Connection, ringEpoch: bigint, now: number): void {
+    this.outage = undefined;
+    this.cluster.refresh(connection, now, ringEpoch);
+  }
+
+  onResult(call: Call, result: unknown): void {
+    // The record of a successful retry stops the earlier attempts. Invalidations leave no record.
+    if (call.effect !== Effect.Invalidation) call.lostUntil = 0;
+    this.#settle(call);
+    call.resolve(result);
+  }
+
+  onFailure(call: Call, connection: Connection, error: errors.CacheError): void {
+    const isResend = error.metadata.resend || error.metadata.clock_id || error.reason === "ANSWER_TOO_LARGE";
+    if (!isResend) {
+      if (!RETRYABLE.has(error.reason) && !(call.isInDoubt && error.reason === "OVERLOADED")) {
+        return this.#fail(call, error);
+      }
+      (call.tried ??= new Set()).add(connection.address);
+      // Nodes do not say whether they have applied an idempotent write that failed.
+      call.maybeExecuted ||= call.effect === Effect.Idempotent;
+    }
+    if (isOutage(error)) call.error = error;
+    this.#route(call, performance.now());
+  }
+
+  onReturned(call: Call): void {
+    this.#route(call, performance.now());
+  }
+
+  onUnwantedLease(key: string, leaseToken: Buffer): void {
+    // If this fails, the lease expires.
+    this.operation(key, { release: { key, leaseToken, error: "" } }, Effect.None).catch(() => {});
+  }
+
+  #route(call: Call, now: number): void {
+    if (call.isSettled) return;
+    if (now >= call.deadline) return this.#timeOut(call);
+    if (now >= call.pausedUntil && (call.firstBatch || !this.#abandoned.blocks(call))) {
+      const connection = this.cluster.choose(call.key, call.tried, now);
+      if (connection) {
+        call.canFailOver = this.cluster.size - (call.tried?.size ?? 0) > 1;
+        return connection.send(call);
+      }
+      if (this.cluster.isDown && !call.isInDoubt) {
+        const causes = this.cluster.connections.map((each) => each.error!);
+        return this.#fail(call, causes.find((cause) => !isOutage(cause)) ?? causes[0]);
+      }
+      if (call.tried) call.pausedUntil = now + backoff(++call.rounds, MAX_RETRY_PAUSE_MS);
+      call.tried = undefined;
+    }
+    this.#waiting.push(call);
+  }
+
+  #routeWaiting(now: number): void {
+    for (const call of this.#waiting.splice(0)) this.#route(call, now);
+  }
+
+  /** If the event loop was blocked, it first reads the responses that have arrived meanwhile. */
+  readonly #scheduleCheck = (): void => void setImmediate(this.#check, performance.now());
+
+  readonly #check = (due: number): void => {
+    this.cluster.expire(due);
+    this.#abandoned.expire(due);
+    this.#routeWaiting(performance.now());
+    if (this.#pendingBytes || !this.#abandoned.isEmpty) return;
+    clearInterval(this.#checking);
+    this.#checking = undefined;
+  };
+
+  #timeOut(call: Call): void {
+    const message = `the call could not be sent within ${this.settings.timeoutMs} ms`;
+    const error = call.error ?? new errors.DeadlineExceededError(message);
+    if (!this.cluster.connections.some((each) => each.isResponsive)) this.outage = error;
+    this.#fail(call, error);
+  }
+
+  #fail(call: Call, cause: errors.CacheError): void {
+    const isConclusive =
+      cause instanceof errors.FailedPreconditionError || cause instanceof errors.InvalidArgumentError;
+    if (!call.isInDoubt || isConclusive) return this.#reject(call, cause);
+    this.#reject(call, new errors.OutcomeUnknownError(`${cause.message}; the call may have been executed`, { cause }));
+  }
+
+  #reject(call: Call, error: unknown): void {
+    this.#settle(call);
+    call.reject(error);
+  }
+
+  #settle(call: Call): void {
+    if (call.isSettled) return;
+    call.isSettled = true;
+    call.unsubscribe?.();
+    if (call.effect !== Effect.None && (call.inFlightUntil || call.lostUntil)) this.#abandoned.add(call);
+    this.#pendingBytes -= call.bytes;
+    if (!this.#pendingBytes) this.#onDrained?.();
+  }
+}

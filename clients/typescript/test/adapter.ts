@@ -1,0 +1,107 @@
+// The adapter for the conformance tests. clients/conformance/README.md describes its protocol.
+
+import { readFileSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { CacheError, Client, type Lock } from "../src/index.js";
+
+type Message = Record<string, any>;
+
+let cache: Client;
+const locks = new Map<string, Lock>();
+const running = new Map<number, AbortController>();
+const loaders = new Map<number, (reply: Message) => void>();
+
+function write(message: Message): void {
+  process.stdout.write(`${JSON.stringify(message, (_, value) => (typeof value === "bigint" ? `${value}` : value))}\n`);
+}
+
+async function load(id: number): Promise<unknown> {
+  write({ id, event: "load" });
+  const { value, error } = await new Promise<Message>((resolve) => loaders.set(id, resolve));
+  loaders.delete(id);
+  if (error) throw new CacheError(error, { reason: "LOADER_ERROR" });
+  return value;
+}
+
+async function execute(request: Message, signal: AbortSignal): Promise<unknown> {
+  const { key } = request;
+  const options = {
+    signal,
+    ttlMs: request.ttl_ms,
+    staleMs: request.stale_ms,
+    staleIfErrorMs: request.stale_if_error_ms,
+    absentTtlMs: request.absent_ttl_ms,
+    tags: request.tags,
+    ifAbsent: request.if_absent,
+    ifPresent: request.if_present,
+    ifVersion: request.if_version && BigInt(request.if_version),
+  };
+  switch (request.op) {
+    case "open":
+      cache = new Client(request.targets, {
+        timeoutMs: request.timeout_ms,
+        compressAbove: request.compress_above,
+        tls: request.ca_file && { ca: readFileSync(request.ca_file) },
+        token: request.token,
+      });
+      return null;
+    case "close":
+      return cache.close();
+    case "get":
+      return cache.get(key, options);
+    case "set":
+      return cache.set(key, request.value, options);
+    case "delete":
+      return cache.delete(key, options);
+    case "touch":
+      return cache.touch(key, request.ttl_ms, options);
+    case "increment":
+      return cache.increment(key, BigInt(request.delta), options);
+    case "get_many":
+      return Object.fromEntries(await cache.getMany(request.keys, options));
+    case "set_many":
+      return cache.setMany(Object.entries(request.values), options);
+    case "delete_many":
+      return cache.deleteMany(request.keys, options);
+    case "invalidate_tag":
+      return cache.invalidateTag(request.tag, options);
+    case "invalidate_prefix":
+      return cache.invalidatePrefix(request.prefix, options);
+    case "rate_limit": {
+      const { allowed, remaining } = await cache.rateLimit(key, {
+        limit: request.limit,
+        periodMs: request.period_ms,
+        signal,
+      });
+      return { allowed, remaining };
+    }
+    case "lock": {
+      const lock = await (request.wait ? cache.lock(key, options) : cache.tryLock(key, options));
+      if (lock) locks.set(key, lock);
+      return lock?.token;
+    }
+    case "unlock":
+      return locks.get(key)!.release();
+    case "get_or_load":
+      return cache.getOrLoad(key, () => load(request.id), options);
+    case "loaded":
+      return loaders.get(request.call)?.(request);
+    case "cancel":
+      return running.get(request.call)?.abort(new CacheError("cancelled", { reason: "CANCELLED" }));
+    default:
+      throw new TypeError(`unknown op ${request.op}`);
+  }
+}
+
+createInterface({ input: process.stdin })
+  .on("line", (line) => {
+    const request: Message = JSON.parse(line);
+    const { id } = request;
+    const controller = new AbortController();
+    running.set(id, controller);
+    execute(request, controller.signal)
+      .then((result) => write({ id, result }))
+      .catch((error) => write({ id, error: error.reason ?? error.name, message: error.message }))
+      .finally(() => running.delete(id));
+  })
+  .on("close", () => void cache?.close());

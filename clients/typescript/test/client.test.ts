@@ -1,0 +1,144 @@
+// The parts that are particular to this client. clients/conformance tests the protocol, loads, locks and faults.
+
+import { randomUUID } from "node:crypto";
+import { getEventListeners, once } from "node:events";
+import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
+import { beforeEach, expect, onTestFinished, test, vi } from "vitest";
+import { CollectionServiceClient, SetAddRequest } from "../src/generated/cacheservice/v1/collections.js";
+import {
+  bytes,
+  Client,
+  DeadlineExceededError,
+  FailedPreconditionError,
+  json,
+  UnavailableError,
+  type ClientOptions,
+} from "../src/index.js";
+import { TARGET, timeoutMs } from "./cluster.js";
+
+let key: string;
+beforeEach(() => void (key = `ts:${randomUUID()}`));
+
+function connect(options: ClientOptions = {}, target = TARGET): Client {
+  const client = new Client(target, { timeoutMs, ...options });
+  onTestFinished(() => client.close());
+  return client;
+}
+
+test("a bad argument rejects its own call, and names the field", async () => {
+  const cache = connect({ maxValueBytes: 10 });
+  const calls = {
+    key: cache.get("\ud800"),
+    keys: cache.getMany(key),
+    value: cache.set(key, "more than ten bytes"),
+    ttlMs: cache.set(key, 1, { ttlMs: NaN }),
+    ifVersion: cache.delete(key, { ifVersion: -1n }),
+    condition: cache.set(key, 1, { ifAbsent: true, ifPresent: true }),
+    delta: cache.increment(key, 0.5),
+    limit: cache.rateLimit(key, { limit: -1, periodMs: 1 }),
+  };
+  const good = cache.increment(key);
+  for (const [field, call] of Object.entries(calls)) {
+    await expect(call).rejects.toMatchObject({ name: "InvalidArgumentError", metadata: { field } });
+  }
+  expect(await good).toBe(1);
+});
+
+test("bad options throw at once", () => {
+  expect(() => new Client("redis://host")).toThrow("targets must be");
+  expect(() => new Client(TARGET, { token: "secret" })).toThrow("tls must be");
+});
+
+test("entries have versions, and views have codecs", async () => {
+  const onError = vi.fn();
+  const cache = connect({ onError });
+  const version = await cache.set(key, "Ada");
+  expect(await cache.getEntry(key)).toEqual({ value: "Ada", version, ttlMs: 0, stale: false });
+  expect(await cache.typed(bytes).get(key)).toEqual(Buffer.from('"Ada"'));
+  expect(await cache.typed(json((value) => new URL(`${value}`))).get(key)).toBeUndefined();
+  expect(onError.mock.calls).toMatchObject([[{ reason: "UNDECODABLE_VALUE" }]]);
+});
+
+test("a write that is aborted before it is sent does not happen", async () => {
+  const cache = connect();
+  await cache.get(key);
+  const controller = new AbortController();
+  const calls = Array.from({ length: 20 }, () => cache.increment(key, 1, { signal: controller.signal }));
+  expect(getEventListeners(controller.signal, "abort")).toHaveLength(1);
+  controller.abort("gone");
+  for (const call of calls) await expect(call).rejects.toBe("gone");
+  expect(await cache.increment(key)).toBe(1);
+});
+
+test("calls in progress are bounded in bytes", async () => {
+  const cache = connect({ maxPendingBytes: 15_000 }).typed(bytes);
+  const write = () => cache.set(key, Buffer.alloc(10_000));
+  const first = write();
+  await expect(write()).rejects.toMatchObject({ reason: "OVERLOADED" });
+  await first;
+  await write();
+});
+
+test("callers share a load, but not the loaded object", async () => {
+  const cache = connect();
+  const loader = vi.fn(async () => ({ name: "Ada" }));
+  const [first, second] = await Promise.all([cache.getOrLoad(key, loader), cache.getOrLoad(key, loader)]);
+  expect([first, second]).toEqual([{ name: "Ada" }, { name: "Ada" }]);
+  expect(first).not.toBe(second);
+  expect(loader).toHaveBeenCalledOnce();
+});
+
+test("a loader that never ends times out", async () => {
+  const call = connect().getOrLoad(key, () => new Promise(() => {}), { loadTimeoutMs: 1 });
+  await expect(call).rejects.toThrow(DeadlineExceededError);
+});
+
+test("loading without the cache is reported", async () => {
+  const onError = vi.fn();
+  expect(await connect({ onError }, "127.0.0.1:1").getOrLoad(key, () => "Ada")).toBe("Ada");
+  expect(onError.mock.calls).toMatchObject([[{ reason: "UNAVAILABLE" }]]);
+});
+
+test("close completes calls, and aborts loaders and locks", async () => {
+  const cache = connect();
+  const lock = await cache.lock(`${key}:lock`);
+  let load;
+  const signal = await new Promise<AbortSignal>((started) => {
+    load = cache.getOrLoad(key, (signal) => new Promise(() => started(signal))).catch((error) => error);
+  });
+  const write = cache.increment(`${key}:counter`);
+  await cache.close();
+  expect([await write, signal.aborted, lock.held]).toEqual([1, true, false]);
+  expect(await load).toBeInstanceOf(UnavailableError);
+  await expect(cache.getOrLoad(key, () => 1)).rejects.toThrow("the client is closed");
+  expect(await connect().getOrLoad(key, () => 2)).toBe(2);
+});
+
+test("a lost lock aborts its signal, and throws when disposed", async () => {
+  const cache = connect();
+  const lock = await cache.lock(key, { ttlMs: 2000 });
+  await Promise.all([once(lock.signal, "abort"), cache.delete(key)]);
+  await expect(lock[Symbol.asyncDispose]()).rejects.toMatchObject({ reason: "LOCK_LOST" });
+});
+
+test("generated stubs use the client's connections", async () => {
+  const cache = connect();
+  const sets = await cache.stub(CollectionServiceClient, key);
+  const request = SetAddRequest.create({ key, members: ["a", "b"] });
+  const response = await new Promise((resolve) => sets.setAdd(request, (error, added) => resolve(error ?? added)));
+  expect(response).toMatchObject({ added: 2 });
+  await expect(cache.get(key)).rejects.toMatchObject({ reason: "WRONG_KIND" });
+});
+
+test("each call has a span, without its key", async () => {
+  const exporter = new InMemorySpanExporter();
+  const cache = connect({
+    tracerProvider: new BasicTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }),
+  });
+  await cache.set(key, "text");
+  await expect(cache.increment(key)).rejects.toThrow(FailedPreconditionError);
+  expect(exporter.getFinishedSpans().map((span) => span.attributes)).toEqual([
+    { "db.system.name": "cacheservice", "db.operation.name": "set" },
+    { "db.system.name": "cacheservice", "db.operation.name": "incr", "error.type": "NOT_A_COUNTER" },
+  ]);
+});

@@ -1,0 +1,73 @@
+"""The npm package in clients/typescript: its own tests, its stubs, and its documents' samples."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from cacheservice.testing import ProcessCluster, free_port
+from tests.documents import ROOT, blocks_of
+from tests.e2e.ts_package import PACKAGE, build, run
+
+TOOLS = PACKAGE / "node_modules/.bin"
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture(autouse=True)
+def _built() -> None:
+    build()
+
+
+def test_its_own_tests_and_the_suite_of_keyv(shared_cluster: ProcessCluster) -> None:
+    run("npm", "test", CACHESERVICE_TARGET=shared_cluster.addresses[0])
+
+
+def test_the_lock_file_has_no_download_address() -> None:
+    assert '"resolved"' not in (PACKAGE / "package-lock.json").read_text()
+
+
+@pytest.mark.skipif(not os.environ.get("SOAK"), reason="needs SOAK=1")
+def test_the_stubs_are_up_to_date(tmp_path: Path) -> None:
+    buf = Path(sys.executable).with_name("buf")
+    run(buf, "generate", "--output", tmp_path, PATH=f"{TOOLS}:{os.environ['PATH']}")
+    run("diff", "--recursive", "src/generated", tmp_path / "src/generated")
+
+
+def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
+    [packed] = json.loads(run("npm", "pack", "--ignore-scripts", "--json", "--pack-destination", tmp_path))
+    (tmp_path / "package.json").write_text('{"type": "module"}')
+    install = ("npm", "install", "--prefer-offline", "--no-audit", "--no-fund")
+    run(*install, f"./{packed['filename']}", "keyv@5", "@types/node@20", folder=tmp_path)
+
+    service, guide = map(_samples, (PACKAGE / "README.md", ROOT / "docs/guides/typescript.md"))
+    assert len(service.splitlines()) <= 20
+    port = free_port()
+    for name, code in (("service.ts", service.replace("8080", str(port))), ("guide.ts", guide)):
+        patient = f'"{shared_cluster.addresses[0]}", {{ timeoutMs: 30_000 }}'
+        (tmp_path / name).write_text(code.replace('"127.0.0.1:7700"', patient))
+    options = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022", "--types", "node")
+    run(TOOLS / "tsc", *options, "service.ts", "guide.ts", folder=tmp_path)
+
+    printed = [line.rpartition("// ")[2] for line in guide.splitlines() if "console.log(" in line]
+    assert run("node", "guide.js", folder=tmp_path).splitlines() == printed
+    with subprocess.Popen(("node", "service.js"), cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        try:
+            assert process.stdout.readline() == "listening\n"
+            for _ in range(2):
+                response = httpx.get(f"http://127.0.0.1:{port}/ada", timeout=60, trust_env=False)
+                assert response.json() == {"id": "ada", "name": "Ada"}
+        finally:
+            process.terminate()
+        assert process.stdout.read() == "loading ada\n"
+
+
+def _samples(page: Path) -> str:
+    return "".join(block.code for block in blocks_of(page) if block.language == "ts")
