@@ -17,7 +17,8 @@ from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.series import DurationHistograms
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls, first_key
 
-BOUNDARIES: Final = (
+# Compiled code cannot read a Final tuple of a fixed number of floats; see findings/mypyc-final-floats.sh.
+BOUNDARIES: Final[tuple[float, ...]] = (
     *(0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5),
     *(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0),
 )
