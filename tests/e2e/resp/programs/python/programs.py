@@ -1,0 +1,151 @@
+"""Usage: python programs.py NAME PORT. See test_programs.py."""
+
+import sys
+import time
+
+import redis
+
+URL = f"redis://127.0.0.1:{sys.argv[2]}"
+MANY = {f"key{number}": number for number in range(20)}
+
+
+def redis_py():
+    client = redis.from_url(URL)
+    assert client.set("a", "1", ex=3600)
+    assert client.get("a") == b"1"
+    assert client.incr("b", 2) == 2
+    assert client.mget("a", "none", "b") == [b"1", None, b"2"]
+    assert client.expire("b", 3600)
+    assert client.delete("a", "none", "b") == 2
+    assert client.get("a") is None
+
+
+def redis_py_pipeline():
+    client = redis.from_url(URL)
+    pipeline = client.pipeline()
+    for key, value in MANY.items():
+        pipeline.set(key, value)
+    assert pipeline.execute() == [True] * len(MANY)
+    assert list(map(int, client.mget(MANY))) == list(MANY.values())
+
+
+def redis_py_lock():
+    first, second = (redis.from_url(URL).lock("lock", timeout=3600) for _ in range(2))
+    with first:
+        assert not second.acquire(blocking=False)
+        assert first.extend(3600)
+        assert first.redis.ttl("lock") > 3600
+    assert second.acquire(blocking=False)
+
+
+def redis_py_cache():
+    from redis.cache import CacheConfig
+
+    reader, writer = redis.from_url(URL, protocol=3, cache_config=CacheConfig()), redis.from_url(URL)
+    for value in (b"1", b"2", b"3"):
+        writer.set("a", value)
+        while reader.get("a") != value or not reader.get_cache().size:
+            time.sleep(0.01)
+
+
+def django_cache(backend="django.core.cache.backends.redis.RedisCache"):
+    from django.conf import settings
+    from django.contrib.sessions.backends.cache import SessionStore
+    from django.core.cache import cache
+
+    settings.configure(CACHES={"default": {"BACKEND": backend, "LOCATION": f"{URL}/1"}}, SECRET_KEY="test")
+    assert cache.get_or_set("a", [1]) == [1]
+    assert not cache.add("a", [2])
+    cache.set_many(MANY)
+    assert cache.get_many([*MANY, "none"]) == MANY
+    assert cache.incr("key1", 2) == 3
+    assert cache.touch("a", 3600)
+    assert cache.touch("a", None)
+    cache.delete_many(MANY)
+    assert cache.get_many(MANY) == {}
+
+    session = SessionStore()
+    session["user"] = "Ada"
+    session.save()
+    old_key = session.session_key
+    session.cycle_key()
+    assert SessionStore(session.session_key)["user"] == "Ada"
+    assert not session.exists(old_key)
+
+    redis.from_url(URL).set("in database 0", "1")
+    cache.clear()
+    assert not cache.has_key("a")
+    assert redis.from_url(URL).get("in database 0") == b"1"
+    return cache
+
+
+def django_redis():
+    cache = django_cache("django_redis.cache.RedisCache")
+    cache.set_many({**MANY, "other": 1})
+    assert 0 < cache.ttl("key1") <= 300
+    assert sorted(cache.keys("key*")) == sorted(MANY)
+    assert cache.delete_pattern("key*") == len(MANY)
+    with cache.lock("lock"):
+        assert not cache.lock("lock").acquire(blocking=False)
+    assert list(cache.iter_keys("*")) == ["other"]
+
+
+def flask_caching():
+    from flask import Flask
+    from flask_caching import Cache
+
+    cache = Cache(Flask(__name__), config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_URL": URL})
+    loads = iter(range(9))
+    load = cache.memoize()(lambda: next(loads))
+    assert [load(), load()] == [0, 0]
+    cache.delete_memoized(load)
+    assert load() == 1
+    assert [cache.add("a", 1), cache.add("a", 2), cache.has("a")] == [True, False, True]
+    assert cache.delete("a")
+    assert cache.cache.inc("count", 2) == 2
+    cache.set_many(MANY)
+    assert cache.get_dict(*MANY) == MANY
+    assert cache.clear()
+    assert cache.get_dict(*MANY) == dict.fromkeys(MANY)
+
+
+def flask_session():
+    from flask import Flask, session
+    from flask_session import Session
+
+    app, client = Flask(__name__), redis.from_url(URL)
+    app.config.update(SESSION_TYPE="redis", SESSION_REDIS=client)
+    Session(app)
+    app.add_url_rule("/login/<user>", "login", lambda user: session.setdefault("user", user))
+    app.add_url_rule("/logout", "logout", lambda: session.clear() or "")
+    browser = app.test_client()
+    assert [browser.get(f"/login/{user}").text for user in ("Ada", "Bob")] == ["Ada", "Ada"]
+    assert client.dbsize() == 1
+    browser.get("/logout")
+    assert client.dbsize() == 0
+
+
+def flask_limiter():
+    from flask import Flask
+    from flask_limiter import Limiter
+
+    app = Flask(__name__)
+    limiter = Limiter(lambda: "user", app=app, storage_uri=URL, default_limits=["2/hour"])
+    app.add_url_rule("/", "index", lambda: str(limiter.current_limit.remaining))
+    first, second, third = (app.test_client().get("/") for _ in range(3))
+    assert (first.text, second.text, third.status_code) == ("1", "0", 429)
+
+
+def limits():
+    from limits import parse, storage, strategies
+
+    limit = parse("2/hour")
+    for strategy in (strategies.MovingWindowRateLimiter, strategies.SlidingWindowCounterRateLimiter):
+        limiter = strategy(storage.storage_from_string(URL))
+        assert [limiter.hit(limit, "user") for _ in range(3)] == [True, True, False]
+        assert limiter.get_window_stats(limit, "user").remaining == 0
+        limiter.clear(limit, "user")
+        assert limiter.get_window_stats(limit, "user").remaining == 2
+
+
+globals()[sys.argv[1]]()

@@ -1,0 +1,232 @@
+"""Runs third-party Redis clients and frameworks, from their packages, on three nodes behind a balancer.
+
+Each folder of programs/ has pinned dependencies and one source file, which takes a program's name and a port,
+and checks its own results. Many libraries swallow errors, so the balancer also records every error reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing, suppress
+from functools import cache
+from itertools import cycle
+from pathlib import Path
+
+import httpx
+import pytest
+import redis
+
+from tests.e2e.contrib.test_django_suite import download_tests, uv
+from tests.e2e.go_program import BUILD_SECONDS, GO_SETTINGS, run
+from tests.e2e.processes import patient_cluster
+from tests.e2e.test_other_clients import program
+from tests.effort import SOAK
+from tests.programs import installed
+
+IN_CI = {
+    "python": "redis_py redis_py_pipeline redis_py_lock redis_py_cache django_cache django_redis"
+    " flask_caching flask_session flask_limiter limits",
+    "node": "ioredis node_redis",
+    "java": "jedis",
+}
+IN_SOAK = {
+    "go": "go_redis rueidis rueidis_cache rueidisaside redis_rate redsync",  # Compiling takes a CPU-minute.
+    "python_soak": "glide dogpile aiocache cashews litellm langchain celery celery_with_hash_tag",
+    "node_soak": "keyv cache_manager connect_redis rate_limiter_flexible rate_limit_redis",
+    "java_soak": "lettuce spring_cache spring_template spring_session spring_session_indexed redisson",
+    "php": "phpredis php_sessions symfony symfony_tags symfony_generic_tags laravel",
+    "ruby": "rails",
+}
+UNSUPPORTED = {
+    "langchain": "unknown command 'JSON.SET'",
+    "celery": "CROSSSLOT",
+    "spring_session_indexed": "unknown subcommand 'SET'",
+    "symfony_tags": "assert($cache->save(",
+}
+"""Programs that fail, with a text from their output or from an error reply. The guide explains each."""
+PROBES = re.compile(r"(?i)NOSCRIPT|ERR unknown \w+ '(maint_notifications|cluster)'|CROSSSLOT.* 'test1' ")
+"""Errors that clients expect. With the last, Redisson finds out whether its scripts need hash tags."""
+QUICK_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+
+pytestmark = pytest.mark.timeout(900)
+
+
+class Balancer:
+    """Relays each connection to the next node, and records error replies."""
+
+    def __init__(self, ports: list[int]) -> None:
+        self.port = ""
+        self.errors: set[str] = set()
+        self._ports = cycle(ports)
+        self._relays: list[asyncio.Task[None]] = []
+
+    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._relays.append(asyncio.create_task(self._relay(reader, writer)))
+
+    async def run(self, *command: str) -> tuple[int, str]:
+        """Runs a client until its connections are closed. Returns its exit status and output."""
+        process = await asyncio.create_subprocess_exec(
+            *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+        )
+        try:
+            output, _ = await asyncio.wait_for(process.communicate(), 300)
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+            status = await process.wait()
+            await asyncio.gather(*self._relays)
+        return status, output.decode(errors="replace")
+
+    async def _relay(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        replies, node = await asyncio.open_connection("127.0.0.1", next(self._ports))
+        _, replied = await asyncio.gather(copy(requests, node), copy(replies, client))
+        errors = re.findall(r"(?m)^-([A-Z]+ .*)\r$", replied.decode("latin-1"))
+        self.errors.update(error for error in errors if not PROBES.match(error))
+
+
+async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> bytes:
+    copied = b""
+    with closing(target), suppress(ConnectionError):
+        while data := await source.read(65_536):
+            target.write(data)
+            copied += data
+    return copied
+
+
+def install(folder: Path) -> list[str]:
+    """Installs the dependencies into a copy of a folder of programs/. Returns the command to run it."""
+    environment = {**os.environ, **GO_SETTINGS, "MAVEN_OPTS": " ".join(QUICK_JVM)}
+
+    def build(*command: str) -> None:
+        run(list(command), folder, environment, BUILD_SECONDS)
+
+    match folder.name.removesuffix("_soak"):
+        case "python":
+            build(sys.executable, "-m", "venv", "--without-pip", ".")
+            uv("pip", "install", "-q", "--python", f"{folder}/bin/python", "-r", f"{folder}/requirements.txt")
+            return [f"{folder}/bin/python", "-E", f"{folder}/programs.py"]
+        case "go":
+            build(installed("go"), "build", "-gcflags=github.com/...=-N -l -dwarf=false", "-ldflags=-s")
+            return [f"{folder}/programs"]
+        case "node":
+            build(installed("npm"), "install", "--no-audit", "--no-fund", "--ignore-scripts")
+            return ["node", f"{folder}/programs.mjs"]
+        case "java":
+            fetch = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
+            build(installed("mvn", "maven"), "--batch-mode", "--quiet", fetch)
+            classes = f"{folder}:{folder}/target/dependency/*"
+            javac = installed("javac", "default-jdk-headless")
+            build(javac, *(f"-J{flag}" for flag in QUICK_JVM), "-cp", classes, "Programs.java")
+            return ["java", *QUICK_JVM, "-ea", "-cp", classes, "Programs"]
+        case "php":
+            return [program("php"), "-d", "zend.assertions=1", f"{folder}/programs.php"]
+        case _:
+            return [program("ruby"), f"{folder}/programs.rb"]
+
+
+@pytest.fixture(scope="module")
+def command_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], list[str]]:
+    copied = tmp_path_factory.mktemp("programs")
+    shutil.copytree(Path(__file__).with_name("programs"), copied, dirs_exist_ok=True)
+    return cache(lambda folder: install(copied / folder))
+
+
+@pytest.fixture(scope="module")
+def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[int]]:
+    flags = ("--redis-listen", "127.0.0.1:0", "--redis-scripts", "true")
+    with patient_cluster(tmp_path_factory.mktemp("nodes"), 3, *flags) as cluster:
+        yield [int(url.rpartition(":")[2]) for url in cluster.redis_urls]
+
+
+@pytest.fixture
+async def balancer(ports: list[int]) -> AsyncIterator[Balancer]:
+    with redis.Redis("127.0.0.1", ports[0], socket_timeout=60) as client:
+        client.flushall()
+    balancer = Balancer(ports)
+    async with await asyncio.start_server(balancer.accept, "127.0.0.1", 0) as server:
+        balancer.port = str(server.sockets[0].getsockname()[1])
+        yield balancer
+
+
+@pytest.mark.parametrize(
+    ("folder", "name"),
+    [
+        pytest.param(folder, name, marks=[pytest.mark.soak] if folder in IN_SOAK else [])
+        for folder, names in (IN_CI | IN_SOAK).items()
+        for name in names.split()
+    ],
+)
+async def test_program(
+    folder: str, name: str, command_of: Callable[[str], list[str]], balancer: Balancer
+) -> None:
+    status, output = await balancer.run(*command_of(folder), name, balancer.port)
+    if name in UNSUPPORTED:
+        assert status != 0
+        assert UNSUPPORTED[name] in " ".join([output, *balancer.errors])
+    else:
+        assert (status, balancer.errors) == (0, set()), f"{balancer.errors}\n{output}"
+
+
+async def test_djangos_own_tests_of_its_redis_cache(
+    command_of: Callable[[str], list[str]], balancer: Balancer, tmp_path: Path
+) -> None:
+    python = command_of("python")[0]
+    theirs = download_tests(python, tmp_path)
+    backend = {
+        "BACKEND": "django.core.cache.backends.redis.RedisCache",
+        "LOCATION": f"redis://127.0.0.1:{balancer.port}",
+    }
+    (theirs / "on_nodes.py").write_text(f"from test_sqlite import *\nCACHES = {{'default': {backend}}}\n")
+    if not SOAK:  # These two fail if the machine stalls for a second.
+        with (theirs / "cache" / "tests.py").open("a") as source:
+            source.write("del BaseCacheTests.test_touch, BaseCacheTests.test_forever_timeout\n")
+    status, output = await balancer.run(
+        *(python, "-E", f"{theirs}/runtests.py", "--settings=on_nodes", "--parallel=1"),
+        *("cache.tests.RedisCacheTests", "sessions_tests.tests.CacheSessionTests"),
+    )
+    assert status == 0, output
+    provoked = {"ERR key must be at most 1024 bytes", "ERR value is not an integer or out of range"}
+    assert {error.partition(",")[0] for error in balancer.errors} == provoked
+    assert f"Ran {132 if SOAK else 130} tests" in output, output
+    assert "OK (skipped=3)" in output  # Those of culling, as with Redis.
+
+
+@pytest.mark.parametrize("option", ["--scan", "--bigkeys", "--memkeys"])
+async def test_redis_cli_finds_the_keys_of_all_nodes(option: str, balancer: Balancer) -> None:
+    cli = (installed("redis-cli", "redis-tools"), "-p", balancer.port)
+    await balancer.run(*cli, "mset", *(arg for size in range(20) for arg in (f"key{size}", "x" * 10 * size)))
+    await balancer.run(*cli, "hset", "user", "name", "Ada")
+    status, output = await balancer.run(*cli, option)
+    assert (status, balancer.errors) == (0, set()), output
+    if option == "--scan":
+        assert set(output.split()) == {"user", *(f"key{size}" for size in range(20))}
+    else:
+        assert "Sampled 21 keys" in output
+        assert re.search(r"Biggest string found \W+key19", output), output
+        assert re.search(r"Biggest +hash found \W+user", output), output
+
+
+@pytest.mark.soak
+def test_redis_exporter_reads_a_node(ports: list[int]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        address = f"127.0.0.1:{unused.getsockname()[1]}"
+    flags = (f"-redis.addr=127.0.0.1:{ports[0]}", f"-web.listen-address={address}")
+    with (
+        subprocess.Popen([program("prometheus-redis-exporter"), *flags]) as exporter,
+        httpx.Client(transport=httpx.HTTPTransport(retries=8), timeout=60) as client,
+    ):
+        try:
+            metrics = client.get(f"http://{address}/metrics").text
+        finally:
+            exporter.kill()
+    assert "\nredis_up 1\n" in metrics
+    assert '\nredis_exporter_last_scrape_error{err=""} 0\n' in metrics
+    for name in ("memory_used_bytes", "keyspace_hits_total", "connected_clients", "config_maxmemory"):
+        assert f"\nredis_{name} " in metrics
