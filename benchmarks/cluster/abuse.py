@@ -31,6 +31,7 @@ from tempfile import TemporaryDirectory
 from pydantic import ByteSize, TypeAdapter
 
 from benchmarks.cluster.abusive_callers import CALLERS
+from benchmarks.cluster.abusive_redis_callers import REDIS_CALLERS
 from benchmarks.cluster.overload import meets_goals
 from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.steady_load import print_table, until
@@ -79,13 +80,13 @@ class Served(NodeProcess):
 
 
 @contextmanager
-def serving(options: argparse.Namespace, count: int) -> Iterator[list[Served]]:
+def serving(options: argparse.Namespace, count: int, *more_flags: str) -> Iterator[list[Served]]:
     nodes: list[Served] = []
     with TemporaryDirectory() as folder:
         try:
             for number in range(count):
                 flags = ("--max-memory", options.max_memory, "--seeds", nodes[0].address if nodes else "")
-                nodes.append(Served(Path(folder), options.source, f"n{number}", *flags))
+                nodes.append(Served(Path(folder), options.source, f"n{number}", *flags, *more_flags))
                 nodes[-1].wait_ready()
             yield nodes
         finally:
@@ -160,7 +161,8 @@ async def beside(
     """Lets callers of that kind call the first node. Returns the result of `well_behaved` meanwhile, and what
     they saw."""
     watching = asyncio.create_task(watch(nodes, to_bytes(options.limit)))
-    arguments = (name, nodes[0].address, str(options.seconds))
+    address = nodes[0].redis_url.removeprefix("redis://") if name in REDIS_CALLERS else nodes[0].address
+    arguments = (name, address, str(options.seconds))
     command = (
         *WHEN_IDLE,
         sys.executable,
@@ -182,13 +184,14 @@ async def beside(
 async def measure(name: str, options: argparse.Namespace) -> dict[str, str]:
     settings = Settings(max_memory=options.max_memory)
     bound = int(settings.max_memory * 1.15) + 64 * MiB + settings.buffer_bytes
-    with serving(options, options.nodes) as nodes:
+    flags = ("--redis-listen", "127.0.0.1:0") if name in REDIS_CALLERS else ()
+    with serving(options, options.nodes, *flags) as nodes:
         async with Client([node.address for node in nodes], timeout=TIMEOUT_SECONDS) as cache:
             entries = Entries(options.entries, options.value_bytes)
             await entries.write(cache)
             held = await entries.count(cache)
             alone, _ = await well_behaved(cache, options.seconds / 2)
-            with serving(options, 1) as others:
+            with serving(options, 1, *flags) as others:
                 elsewhere, _, _ = await beside(name, others, cache, options)
             there, failed, heard = await beside(name, nodes, cache, options)
             largest = max(node.largest for node in nodes)

@@ -21,6 +21,7 @@ from typing import Any
 import grpc
 from hpack import Encoder
 
+from benchmarks.cluster.abusive_redis_callers import REDIS_CALLERS
 from benchmarks.cluster.overload import BATCHES, SINGLE, overload
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.calls import CallFailed
@@ -301,6 +302,7 @@ CALLERS: dict[str, Callable[[str, float], Awaitable[Counter[str]]]] = {
     "ten connections with small batches": bursts_of_small_batches,
     "a message of 31 MiB": large_message_of_small_batches,
     "calls that are reset": resets,
+    **REDIS_CALLERS,
     "ten times the load": partial(overload, 10, BATCHES),
     "ten times the load in single writes": partial(overload, 10, SINGLE),
 }
