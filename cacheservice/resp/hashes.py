@@ -45,9 +45,9 @@ def _open(db: Database, name: bytes) -> PackedHash:
     return PackedHash(stored.packed, stored.start, now=stored.now)
 
 
-@command("hset", -4, writes=FIRST)
-@command("hmset", -4, writes=FIRST)
-@command("hsetnx", 4, writes=FIRST)
+@command("hset", -4, reads=FIRST, writes=FIRST)
+@command("hmset", -4, reads=FIRST, writes=FIRST)
+@command("hsetnx", 4, reads=FIRST, writes=FIRST)
 def hset(db: Database, args: list[bytes]) -> Reply:
     name = args[0].lower()
     if len(args) % 2:
@@ -58,7 +58,7 @@ def hset(db: Database, args: list[bytes]) -> Reply:
     return OK if name == b"hmset" else added
 
 
-@command("hdel", -3, writes=FIRST)
+@command("hdel", -3, reads=FIRST, writes=FIRST)
 def hdel(db: Database, args: list[bytes]) -> Reply:
     edit, removed = _open(db, args[1]).remove([sought(field) for field in args[2:]])
     db.edit(args[1], edit)
@@ -204,7 +204,7 @@ def hgetex(db: Database, args: list[bytes]) -> Reply:
     return _read_and_expire(db, args[1], fields, _expiry(db, args[0], unit, time) if unit else None)
 
 
-@command("hsetex", -6, writes=FIRST)
+@command("hsetex", -6, reads=FIRST, writes=FIRST)
 def hsetex(db: Database, args: list[bytes]) -> Reply:
     at = _fields_at(args, 2)
     options, pairs = parse_options(args[2:at], _HSETEX_OPTIONS), _counted(args, at, 2)
@@ -223,10 +223,10 @@ def hsetex(db: Database, args: list[bytes]) -> Reply:
     return 1
 
 
-@command("hexpire", -6, writes=FIRST)
-@command("hpexpire", -6, writes=FIRST)
-@command("hexpireat", -6, writes=FIRST)
-@command("hpexpireat", -6, writes=FIRST)
+@command("hexpire", -6, reads=FIRST, writes=FIRST)
+@command("hpexpire", -6, reads=FIRST, writes=FIRST)
+@command("hexpireat", -6, reads=FIRST, writes=FIRST)
+@command("hpexpireat", -6, reads=FIRST, writes=FIRST)
 def hexpire(db: Database, args: list[bytes]) -> Reply:
     at = _fields_at(args, 3)
     conditions, fields = expiry_conditions(args[3:at]), _counted(args, at)
@@ -234,7 +234,7 @@ def hexpire(db: Database, args: list[bytes]) -> Reply:
     return _expire(db, args[1], fields, expires, conditions)
 
 
-@command("hpersist", -5, writes=FIRST)
+@command("hpersist", -5, reads=FIRST, writes=FIRST)
 def hpersist(db: Database, args: list[bytes]) -> Reply:
     return [outcome or _NO_EXPIRY for outcome in _expire(db, args[1], _counted(args, 2), NEVER, {b"xx"})]
 

@@ -95,7 +95,7 @@ def lrange(db: Database, args: list[bytes]) -> Reply:
     return found.elements(start, stop)
 
 
-@command("ltrim", 4, writes=FIRST)
+@command("ltrim", 4, reads=FIRST, writes=FIRST)
 def ltrim(db: Database, args: list[bytes]) -> Reply:
     first, last, found = integer(args[2]), integer(args[3]), _open(db, args[1])
     start, stop = rows_between(first, last, found.size)
@@ -111,7 +111,7 @@ def lindex(db: Database, args: list[bytes]) -> Reply:
     return found.elements(start, stop)[0] if start < stop else None
 
 
-@command("lset", 4, writes=FIRST)
+@command("lset", 4, reads=FIRST, writes=FIRST)
 def lset(db: Database, args: list[bytes]) -> Reply:
     found = _open(db, args[1])
     if not found.size:
@@ -124,7 +124,7 @@ def lset(db: Database, args: list[bytes]) -> Reply:
     return OK
 
 
-@command("linsert", 5, writes=FIRST)
+@command("linsert", 5, reads=FIRST, writes=FIRST)
 def linsert(db: Database, args: list[bytes]) -> Reply:
     before, found = is_first(args[2], b"before", b"after"), _open(db, args[1])
     rows = _rows_of(found, args[3], False, 0)
@@ -135,7 +135,7 @@ def linsert(db: Database, args: list[bytes]) -> Reply:
     return found.size + 1
 
 
-@command("lrem", 4, writes=FIRST)
+@command("lrem", 4, reads=FIRST, writes=FIRST)
 def lrem(db: Database, args: list[bytes]) -> Reply:
     count, found = signed_count(args[2]), _open(db, args[1])
     rows = _rows_of(found, args[3], count < 0, 0)[: abs(count) or found.size]

@@ -32,21 +32,21 @@ def open_set(db: Database, name: bytes) -> PackedSet:
     return PackedSet(stored.packed, stored.start)
 
 
-@command("sadd", -3, writes=FIRST)
+@command("sadd", -3, reads=FIRST, writes=FIRST)
 def sadd(db: Database, args: list[bytes]) -> Reply:
     edit, added = open_set(db, args[1]).add([storable(member) for member in args[2:]])
     db.edit(args[1], edit)
     return added
 
 
-@command("srem", -3, writes=FIRST)
+@command("srem", -3, reads=FIRST, writes=FIRST)
 def srem(db: Database, args: list[bytes]) -> Reply:
     edit, removed = open_set(db, args[1]).remove([sought(member) for member in args[2:]])
     db.edit(args[1], edit)
     return removed
 
 
-@command("smove", 4, reads=FIRST, writes=slice(1, 3), differences=ONE_TAG)
+@command("smove", 4, reads=slice(1, 3), writes=slice(1, 3), differences=ONE_TAG)
 def smove(db: Database, args: list[bytes]) -> Reply:
     if not db.kind(args[1]):
         return 0

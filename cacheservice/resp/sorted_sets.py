@@ -77,13 +77,7 @@ def _store(db: Database, name: bytes, scores: dict[bytes, float]) -> int:
     return len(scores)
 
 
-@command(
-    "zadd",
-    -4,
-    reads=lambda args: args[1:2] if b"incr" in _add_flags(args)[0] else [],
-    writes=FIRST,
-    differences=_NEGATIVE_ZERO,
-)
+@command("zadd", -4, reads=FIRST, writes=FIRST, differences=_NEGATIVE_ZERO)
 @command("zincrby", 4, reads=FIRST, writes=FIRST, differences=_NEGATIVE_ZERO)
 def zadd(db: Database, args: list[bytes]) -> Reply:
     flags, pairs = _add_flags(args)
@@ -129,7 +123,7 @@ def _check_add(flags: set[bytes], pairs: list[bytes]) -> None:
         raise Error("ERR INCR option supports a single increment-element pair")
 
 
-@command("zrem", -3, writes=FIRST)
+@command("zrem", -3, reads=FIRST, writes=FIRST)
 def zrem(db: Database, args: list[bytes]) -> Reply:
     edit, removed = _open(db, args[1]).remove([sought(member) for member in args[2:]])
     db.edit(args[1], edit)
@@ -254,9 +248,9 @@ def zcount(db: Database, args: list[bytes]) -> Reply:
     return stop - start
 
 
-@command("zremrangebyrank", 4, writes=FIRST)
-@command("zremrangebyscore", 4, writes=FIRST)
-@command("zremrangebylex", 4, writes=FIRST)
+@command("zremrangebyrank", 4, reads=FIRST, writes=FIRST)
+@command("zremrangebyscore", 4, reads=FIRST, writes=FIRST)
+@command("zremrangebylex", 4, reads=FIRST, writes=FIRST)
 def zremrange(db: Database, args: list[bytes]) -> Reply:
     found, start, stop = _select(db, args[1], args[0].lower().removeprefix(b"zremrange"), args[2], args[3])
     db.edit(args[1], found.remove_ranks(start, stop)[0])

@@ -223,3 +223,20 @@ def test_a_client_that_connects_during_the_stop_is_closed() -> None:
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(stop())
+
+
+async def test_the_right_to_write_reveals_no_members(
+    guarded: RedisCluster, tls: ssl.SSLContext, tmp_path: Path
+) -> None:
+    redis = await guarded.connect(ssl=tls)
+    put(tmp_path / "access.toml", (NODES + APPLICATIONS.replace('write = ["web:"]', 'write = [""]')).encode())
+    await redis("AUTH web")
+    while await redis("RPUSH {k} x") != 1:
+        await asyncio.sleep(0.01)
+    replies = await redis.pipeline(
+        *("SADD {k} x", "SREM {k} x", "SMOVE web:{k} {k} x", "LREM {k} 0 x", "LINSERT {k} BEFORE x y"),
+        *("ZADD {k} GT CH 1 x", "ZREM {k} x", "ZREMRANGEBYLEX {k} - [m"),
+        *("HSETNX {k} x 1", "HDEL {k} x", "HPERSIST {k} FIELDS 1 x", "HSETEX {k} FXX FIELDS 1 x 1"),
+        *("DUMP {k}", "COPY {k} web:a", "RENAME {k} web:a", "SUNIONSTORE web:{k} {k}", "SET {k} 1 GET"),
+    )
+    assert {str(reply).split()[0] for reply in replies} == {"NOPERM"}
