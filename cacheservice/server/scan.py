@@ -112,7 +112,14 @@ class ClusterScan:
         deadline = self._clock.now_ms() + timeout_ms
         budget, listing = RequestBudget(self._clock, deadline, 0), self._node.listing
         while True:
-            configuration = await listing.configuration(0, deadline)
+            try:
+                configuration = await listing.configuration(0, deadline)
+            except NotReady:
+                # An excluded node soon rejoins, and a Redis client cannot turn to another one.
+                is_in_ring = any(each.node_id == self._node_id for each in self._node.ring.members)
+                if is_in_ring and await listing.wait(deadline):
+                    continue
+                raise
             page = await self._page_in(configuration, cursor, request, budget)
             if page is not None:
                 return page

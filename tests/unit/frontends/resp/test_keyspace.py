@@ -4,7 +4,7 @@ from itertools import cycle
 
 import pytest
 
-from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
 NAMES = {b"k%d" % number for number in range(500)}
 
@@ -57,3 +57,22 @@ async def test_a_flush_spares_other_databases(
         await fill(redis, {b"", b"a", b"@", b"@d", b"@do", b"@db1:a"})
     assert await redis.pipeline(f"SELECT {database}", command) == [b"OK", b"OK"]
     assert [(await redis.pipeline(f"SELECT {number}", "DBSIZE"))[1] for number in (0, 1, 10)] == left
+
+
+async def test_a_scan_waits_until_its_node_has_rejoined(
+    cluster: RedisCluster, redis: RedisClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await fill(redis, {b"a"})
+    node = cluster.servers["n1"]._node
+
+    async def refuse(*_: int) -> None:
+        raise node.ownership.no_lease()
+
+    async def rejoin(_deadline: int) -> bool:
+        exclusion.undo()
+        return True
+
+    with monkeypatch.context() as exclusion:
+        exclusion.setattr(node.listing, "configuration", refuse)
+        exclusion.setattr(node.listing, "wait", rejoin)
+        assert await redis("SCAN 0") == [b"0", [b"a"]]
