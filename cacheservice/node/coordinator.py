@@ -105,7 +105,9 @@ class Coordinator:
         """
         budget = self._router.new_budget(timeout_ms, hops_left, term)
         date_retries(operations, budget.deadline)
-        if self._ownership.has_new_holders_since(term):
+        if self._ownership.has_new_holders_since(term) or (
+            len(operations) == 1 and self._primary.postpones(operations[0])
+        ):
             return self.spawn(self._forwarder.execute_within(budget, operations))
         if self._ownership.may_serve(keys_of(operations)):
             return self._primary.apply(budget, operations)

@@ -27,7 +27,7 @@ from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import T
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, Write, keys_of
+from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, Transaction, Write, keys_of
 from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS, Router, result_from_peer, set_retry_windows
 from cacheservice.node.shard.columns import Reads, Row, Writes
@@ -97,11 +97,21 @@ class Forwarder:
                 results += [too_large() for _ in operations[start:]]
                 break
             done = await self._execute_with_retries(budget, part, unreachable)
+            if len(operations) == 1 and isinstance(part[0], Transaction) and budget.hops_left == MAX_HOPS:
+                done = [await self._retry_postponed(budget, part[0], done[0])]
             room -= sum(result_bytes(*each) for each in zip(part, done, strict=True) if is_pop(each[0]))
             results += map(self._router.final_result, part, done)
         if budget.in_flight_until and any(map(_is_failed_write, operations, results)):
             await asyncio.sleep(max(0, budget.in_flight_until + 1 - self._clock.now_ms()) / 1_000)
         return fit_results(operations, results, self._shard.max_response_bytes)
+
+    async def _retry_postponed(self, budget: RequestBudget, operation: Transaction, result: Result) -> Result:
+        """Resends a transaction while its primary postpones it. A wait there would look like a failure."""
+        pauses = iter(RETRY_MS)
+        while isinstance(result, AnswerTooLarge):
+            await asyncio.sleep(next(pauses, RETRY_MS[-1]) / 1_000)
+            [result] = await self._execute_with_retries(budget, (operation,), NOWHERE)
+        return result
 
     async def _execute_with_retries(
         self, budget: RequestBudget, operations: Sequence[Operation], unreachable: frozenset[str]
@@ -278,8 +288,10 @@ class Forwarder:
                     part.from_replica = self._ownership.from_replica(primary, subset)
             if part is None:
                 return rows
-            failed = [rows[position] for position in part.errors]
-            part.errors = {}
+            errors, part.errors = part.errors, {}
+            if errors and _is_full(part, self._shard.max_response_bytes):  # `fit` would discard the rest.
+                part.errors = {at: each for at, each in errors.items() if isinstance(each, AnswerTooLarge)}
+            failed = [rows[position] for position in errors if position not in part.errors]
             reads.put(rows, part)
             return failed
 
@@ -362,6 +374,12 @@ class Forwarder:
         except PeerUnreachable as failure:
             on_failure(failure, expires_at)
             return None
+
+
+def _is_full(reads: Reads, max_bytes: int) -> bool:
+    """Whether a response has no room for another value as large as its largest."""
+    sizes = [len(value) for value in reads.values]
+    return sum(sizes) + max(sizes) > max_bytes
 
 
 def _is_failed_write(operation: Operation, result: Result) -> bool:

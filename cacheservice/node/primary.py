@@ -58,6 +58,7 @@ from cacheservice.node.shard.response_size import (
     too_large,
 )
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.time_share import TimeShare
 
 
 class Primary:
@@ -71,6 +72,13 @@ class Primary:
         self._peers = peers
         self._ownership = ownership
         self._replicator = replicator
+        self._time_share = TimeShare()
+
+    def postpones(self, operation: Operation) -> bool:
+        """Whether `apply` would return AnswerTooLarge now, because transactions have used up their time."""
+        return isinstance(operation, Transaction) and self._time_share.must_wait(
+            operation.key, self._clock.now_ms()
+        )
 
     def apply(self, budget: RequestBudget, operations: Sequence[Operation]) -> MaybeDeferred[list[Result]]:
         """Applies the operations in order and commits their changes. Returns a result or an error for each.
@@ -293,7 +301,13 @@ class Primary:
                 raise _contested()
             if self._shard.journal is not None:
                 self._shard.journal.check(operation.key)
-        return transactions.execute(self._shard, self._clock, operation, room)
+        began = self._clock.now_ms()
+        if self._time_share.must_wait(operation.key, began):
+            raise too_large()  # Like the rest of a full batch, it has not run and is sent again.
+        try:
+            return transactions.execute(self._shard, self._clock, operation, room)
+        finally:
+            self._time_share.record(operation.key, began, self._clock.now_ms())
 
     def _apply_read_only(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Executes a read while this node refuses writes; raises `refusal` for other operations.

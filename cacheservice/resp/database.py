@@ -7,9 +7,10 @@ namespace "@dbN". A name in database 0 that begins with "@db" is escaped, to kee
 from __future__ import annotations
 
 from random import Random
+from time import thread_time
 from typing import Final
 
-from cacheservice.errors import CacheServiceError, NamespaceFull, PermissionDenied, WrongKind
+from cacheservice.errors import CacheServiceError, InvalidArgument, NamespaceFull, PermissionDenied, WrongKind
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.names import RESERVED, prefix_to_text, to_bytes, to_text
 from cacheservice.node.collections.edit import Edit
@@ -19,7 +20,11 @@ from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Error, Reply
 from cacheservice.resp.table import lookup
 
 DATABASES: Final = 16
+CPU_SECONDS = 0.3
+"""CPU time after which a transaction is undone. A node that pauses for half a second is excluded."""
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+_LOOKUPS_PER_CHECK: Final = 8
+"""Reading the CPU time is a system call, which a command on one key does not need."""
 _MARK: Final = "@db"
 _ESCAPED_MARK: Final = _MARK + RESERVED
 
@@ -76,6 +81,18 @@ class Database:
         self.messages: list[bytes] = []
         """Channels and messages in turns, which the front end publishes after the commit."""
         self._message_bytes = 0
+        self._deadline = 0.0
+        self._lookups = 0
+
+    def check_time(self) -> None:
+        """Raises InvalidArgument if CPU_SECONDS have been used since the first call."""
+        now = thread_time()
+        self._deadline = self._deadline or now + CPU_SECONDS
+        if now > self._deadline:
+            raise InvalidArgument(
+                f"a transaction must take at most {CPU_SECONDS * 1_000:.0f} ms of CPU time; "
+                "use fewer commands or keys, or a pipeline without MULTI"
+            )
 
     def call(self, args: list[bytes]) -> Reply:
         """Runs a command. If it raises, undoes its writes and messages, and returns the error."""
@@ -90,6 +107,9 @@ class Database:
             self.keyspace.release(savepoint)
 
     def key(self, name: bytes) -> str:
+        self._lookups += 1
+        if self._lookups % _LOOKUPS_PER_CHECK == 0:
+            self.check_time()
         return key_of(self.number, name)
 
     def kind(self, name: bytes) -> str:

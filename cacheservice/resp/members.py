@@ -14,7 +14,7 @@ from cacheservice.resp.keys import ONE_TAG
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.table import MAX_INTEGER, SYNTAX, integer
 
-MAX_COMBINED_MEMBERS: Final = 4 * MAX_COLLECTION_ELEMENTS
+MAX_COMBINED_MEMBERS: Final = 2 * MAX_COLLECTION_ELEMENTS
 """Maximum number of members that a union, intersection or difference may have to visit."""
 
 COMBINES: Final = f"{ONE_TAG} They may have {MAX_COMBINED_MEMBERS:,} members together."

@@ -5,9 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.resp.database import key_of
-from cacheservice.resp.protocol import OK, Encoded, Reply
+from cacheservice.resp.protocol import OK, Encoded, Error, Reply
 from cacheservice.resp.table import lookup, names_in
+from cacheservice.resp.transaction import check_command_count
 from cacheservice.ring import hash_tag
+
+MAX_PARTS: Final = 100_000
+PART_BYTES: Final = 600
+"""Approximate memory of one key's command and reply, without their contents."""
 
 _ARGUMENTS_PER_KEY: Final = {b"mget": 1, b"mset": 2, b"del": 1, b"unlink": 1, b"exists": 1, b"touch": 1}
 _BLIND_WRITES: Final = frozenset(
@@ -38,7 +43,20 @@ class Split:
         self.groups: list[list[list[bytes]]] = []
         self._commands = commands
         self._group_of: dict[str, int] = {}
-        self._places = [[self._add(part, database) for part in _parts(args)] for args in commands]
+        self._database = database
+        self._places: list[list[tuple[int, int]]] = []
+        self._unplaced = [_part_count(args) for args in commands]
+        self.part_count = sum(self._unplaced)
+        if self.part_count > MAX_PARTS:
+            raise Error(f"ERR at most {MAX_PARTS} keys may have different hash tags, got {self.part_count}")
+
+    def add_next(self) -> None:
+        """Adds one part to `groups`. Call it `part_count` times. Raises Error."""
+        if not self._places or not self._unplaced[len(self._places) - 1]:
+            self._places.append([])
+        at = len(self._places) - 1
+        self._unplaced[at] -= 1
+        self._places[at].append(self._add(_part(self._commands[at], len(self._places[at]))))
 
     def replies(self, responses: list[list[bytes]]) -> list[Reply]:
         """Returns a reply for each original command, given the encoded replies of each group."""
@@ -47,23 +65,29 @@ class Split:
             for args, places in zip(self._commands, self._places, strict=True)
         ]
 
-    def _add(self, args: list[bytes], database: int) -> tuple[int, int]:
+    def _add(self, args: list[bytes]) -> tuple[int, int]:
         found = lookup(args)
         names = names_in(args, found.writes) or names_in(args, found.reads) or [b""]
-        group = self._group_of.setdefault(hash_tag(key_of(database, names[0])), len(self.groups))
+        group = self._group_of.setdefault(hash_tag(key_of(self._database, names[0])), len(self.groups))
         if group == len(self.groups):
             self.groups.append([])
         self.groups[group].append(args)
+        check_command_count(self.groups[group])
         return group, len(self.groups[group]) - 1
 
 
-def _parts(args: list[bytes]) -> list[list[bytes]]:
+def _part_count(args: list[bytes]) -> int:
+    width = _ARGUMENTS_PER_KEY.get(args[0].lower())
+    return 1 if width is None or (len(args) - 1) % width else (len(args) - 1) // width
+
+
+def _part(args: list[bytes], index: int) -> list[bytes]:
     width = _ARGUMENTS_PER_KEY.get(args[0].lower())
     if width is None:
-        return [args]
+        return args
     if (len(args) - 1) % width:
-        return [[args[0], args[1], b"", args[1]]]  # Gets the same error, but with only one key.
-    return [[args[0], *args[at : at + width]] for at in range(1, len(args), width)]
+        return [args[0], args[1], b"", args[1]]  # Gets the same error, but with only one key.
+    return [args[0], *args[1 + index * width : 1 + (index + 1) * width]]
 
 
 def _joined(name: bytes, replies: list[bytes]) -> Reply:

@@ -19,6 +19,8 @@ ALL: Final = slice(1, None)
 SYNTAX: Final = "ERR syntax error"
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 MAX_INTEGER: Final = 2**63 - 1
+MAX_ARGUMENTS: Final = 120_000
+"""Enough to fill the largest set at once. A command cannot be interrupted, so this bounds its time."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SHOWN_BYTES: Final = 128
 
@@ -53,7 +55,8 @@ def command(
     """Registers a function of a `Database` and the arguments. If it raises, its writes are undone.
 
     `arity` counts the name too; -N means at least N. `reads` and `writes` are the keys that need these
-    rights. The right to write suffices to learn whether a key exists, and its type and size.
+    rights. The right to write suffices to learn whether a key exists, and its type and size, so a
+    write whose outcome depends on a collection's members also reads, as in `required_rights`.
     `differences` from Redis appear in the reference.
     """
 
@@ -75,7 +78,13 @@ def lookup(args: list[bytes]) -> Command:
         raise Error(f"ERR unknown command '{shown(args[0])}', with args beginning with: {rest}")
     if len(args) != found.arity and not 0 < -found.arity <= len(args):
         raise wrong_arity(found.name)
+    check_length(args, MAX_ARGUMENTS)
     return found
+
+
+def check_length(args: list[bytes], limit: int) -> None:
+    if len(args) > limit:
+        raise Error(f"ERR '{shown(args[0])}' must have at most {limit} arguments, got {len(args)}")
 
 
 def names_in(args: list[bytes], keys: Keys) -> list[bytes]:

@@ -18,6 +18,7 @@ from cacheservice.ring import hash_tag
 
 COMMAND_MODULES: Final = [strings, keys, hashes, lists, sets, sorted_sets, scripting]
 """Importing these modules fills the table of commands."""
+MAX_TOTAL_ARGUMENTS: Final = 250_000
 
 _REQUEST_IDS: Final = count(1 + secrets.randbits(61))
 
@@ -51,8 +52,13 @@ class Request:
         database = Database(keyspace, self.database, self.version)
         replies: list[bytes] = []
         size = 0
+        is_timed = len(self.commands) > 1
+        if is_timed:
+            database.check_time()
         for args in self.commands:
             replies.append(encode(database.call(args), self.version))
+            if is_timed:
+                database.check_time()
             size += len(replies[-1])
             keyspace.check_size(size)
         return replies + database.messages
@@ -76,20 +82,31 @@ def build(
     request = Request(commands, version, database, watched or {})
     reads: dict[str, None] = dict.fromkeys(watched) if watched else {}
     writes: dict[str, None] = {}
+    if len(commands) > 1 and sum([len(args) for args in commands]) > MAX_TOTAL_ARGUMENTS:
+        raise Error(f"ERR a transaction must have at most {MAX_TOTAL_ARGUMENTS} arguments")
     for args in commands:
         found = lookup(args)
-        for name in names_in(args, found.reads):
-            reads[key_of(database, name)] = None
-        for name in names_in(args, found.writes):
-            writes[key_of(database, name)] = None
+        _declare(reads, database, names_in(args, found.reads))
+        _declare(writes, database, names_in(args, found.writes))
     operation = Transaction(reads, writes, request.run, request)
     if len(operation.keys) > 1:
         _check_keys(operation.keys)
-    if len(commands) > MAX_BATCH:
-        raise Error(f"ERR a transaction must have at most {MAX_BATCH} commands for one hash tag")
+    check_command_count(commands)
     if writes:
         operation.request_id = next(_REQUEST_IDS)
     return operation
+
+
+def check_command_count(commands: list[list[bytes]]) -> None:
+    if len(commands) > MAX_BATCH:
+        raise Error(f"ERR a transaction must have at most {MAX_BATCH} commands for one hash tag")
+
+
+def _declare(declared: dict[str, None], database: int, names: list[bytes]) -> None:
+    for name in names:
+        if len(declared) > MAX_BATCH:
+            return  # `_check_keys` refuses them in any case.
+        declared[key_of(database, name)] = None
 
 
 def _check_keys(declared: list[str]) -> None:
@@ -102,4 +119,4 @@ def _check_keys(declared: list[str]) -> None:
                 "Give them a common one, as in {user1}:a and {user1}:b"
             )
     if len(declared) > MAX_BATCH:
-        raise Error(f"ERR a transaction must have at most {MAX_BATCH} keys, got {len(declared)}")
+        raise Error(f"ERR a transaction must have at most {MAX_BATCH} keys")

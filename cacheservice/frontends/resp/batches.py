@@ -76,6 +76,10 @@ class Window:
         self.request_bytes += size
         return True
 
+    def is_large_read(self) -> bool:
+        """Whether the next request is a GET or MGET that was postponed for lack of room."""
+        return self._has_postponed and self.requests[0].kind == GET
+
     def start(self) -> list[Request]:
         """Returns the requests to execute: at first all, and then the postponed ones, one at a time."""
         self.is_retry = self._has_postponed
@@ -102,10 +106,12 @@ class Window:
         self._finish_one()
 
     def fail(self, request: Request, error: Exception) -> None:
-        if isinstance(error, AnswerTooLarge) and not self.is_retry:
-            self._postpone()
-        else:
+        if not isinstance(error, AnswerTooLarge):
             self.complete(request, encode(error_reply(error), self.version))
+        elif self.is_retry:
+            self.complete(request, b"-ERR the reply exceeds max_message_bytes; request fewer keys\r\n")
+        else:
+            self._postpone()
 
     def take_replies(self) -> list[bytes]:
         """Removes the requests before the first postponed one, and returns their replies."""
@@ -207,10 +213,19 @@ class Batcher:
         self._stats = stats
         self._soon = asyncio.get_running_loop().call_soon
         self._waiting: list[Window] = []
+        self._large_reads: list[Window] = []
+        """Only the first is in flight, because the budget does not see a reply on its way from a primary."""
         self._is_scheduled = False
         self._next_request_id = SystemRandom().randrange(1, 1 << 61)
 
     def submit(self, window: Window) -> None:
+        if window.is_large_read():
+            self._large_reads.append(window)
+            if len(self._large_reads) > 1:
+                return
+        self._enqueue(window)
+
+    def _enqueue(self, window: Window) -> None:
         self._waiting.append(window)
         if not self._is_scheduled:
             self._is_scheduled = True
@@ -276,6 +291,10 @@ class Batcher:
             self._end(batch, results, began, waits)
 
     def _end(self, batch: _Batch, results: object, began: float, waits: CallWaits, _: object = None) -> None:
+        if self._large_reads and self._large_reads[0] is batch.windows[0]:
+            del self._large_reads[0]
+            if self._large_reads:
+                self._enqueue(self._large_reads[0])
         self._stats.record_batch(
             _METHODS[batch.kind], batch.requests[0].keys[0], batch.caller.name, waits, monotonic() - began
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
@@ -13,8 +13,9 @@ from cacheservice.frontends.resp.registry import find_local
 from cacheservice.resp.database import key_of
 from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply, encode
-from cacheservice.resp.splitting import Split, may_split
+from cacheservice.resp.splitting import PART_BYTES, Split, may_split
 from cacheservice.resp.transaction import CrossSlot, build
+from cacheservice.rpc.server import ConnectionBudget, no_room
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Transaction, TransactionResult, resolve
 
 RENAME_ATTEMPTS: Final = 5
@@ -25,6 +26,7 @@ class Session(Protocol):
 
     gateway: Gateway
     caller: Caller
+    budget: ConnectionBudget
     version: int
     database: int
 
@@ -58,6 +60,7 @@ async def run_commands(
 
 async def reply_to(session: Session, args: list[bytes]) -> Reply:
     """Executes a command of the front end, and waits for its reply, which may be an error."""
+    await asyncio.sleep(0)  # A transaction may have thousands.
     try:
         local = find_local(args)
         assert local is not None
@@ -84,24 +87,36 @@ async def _transact(
 
 
 async def _run_split(session: Session, split: Split) -> list[Reply]:
-    transactions = [build(group, session.version, session.database) for group in split.groups]
+    size = split.part_count * PART_BYTES
+    if size > MAX_WINDOW_BYTES and not session.budget.has_room(size):
+        raise no_room()
+    session.budget.hold(size)
+    try:
+        for count in range(1, split.part_count + 1):
+            split.add_next()
+            if count % MAX_WINDOW_KEYS == 0:
+                await asyncio.sleep(0)
+        outcomes = await _execute(
+            session, (build(group, session.version, session.database) for group in split.groups)
+        )
+    finally:
+        session.budget.free(size)
     responses = [
         outcome if isinstance(outcome, list) else [encode(error_reply(outcome), session.version)] * len(group)
-        for group, outcome in zip(split.groups, await _execute(session, transactions), strict=True)
+        for group, outcome in zip(split.groups, outcomes, strict=True)
     ]
     return split.replies(responses)
 
 
 async def _execute(
-    session: Session, transactions: list[Transaction]
+    session: Session, transactions: Iterable[Transaction]
 ) -> list[list[bytes] | CacheServiceError]:
     """Executes independent transactions, a window at a time. Returns the response or error of each."""
     gateway, size = session.gateway, 0
     outcomes: list[list[bytes] | CacheServiceError] = []
-    while len(outcomes) < len(transactions):
+    for window in _windows(transactions):
         if outcomes:
             await asyncio.sleep(0)
-        window = _window(transactions, len(outcomes))
         results = await resolve(gateway.execute(session.caller, window, None))
         for transaction, first in zip(window, results, strict=True):
             result = first
@@ -120,13 +135,17 @@ async def _execute(
     return outcomes
 
 
-def _window(transactions: list[Transaction], start: int) -> list[Transaction]:
-    window, size = transactions[start : start + MAX_WINDOW_KEYS], 0
-    for count, transaction in enumerate(window[:-1], 1):
+def _windows(transactions: Iterable[Transaction]) -> Iterator[list[Transaction]]:
+    window: list[Transaction] = []
+    size = 0
+    for transaction in transactions:
+        window.append(transaction)
         size += transaction.request.size()
-        if size > MAX_WINDOW_BYTES:
-            return window[:count]
-    return window
+        if size > MAX_WINDOW_BYTES or len(window) == MAX_WINDOW_KEYS:
+            yield window
+            window, size = [], 0
+    if window:
+        yield window
 
 
 def _response(outcome: list[bytes] | CacheServiceError) -> list[bytes]:

@@ -123,7 +123,7 @@ def config_get(connection: Connection, args: list[bytes]) -> Reply:
 def _names(args: list[bytes]) -> list[bytes]:
     if len(args) - 2 > MAX_NAMES:
         raise Error(f"ERR at most {MAX_NAMES} names are allowed")
-    return [name[:128].lower() for name in args[2:]]
+    return [name[:32].lower() for name in args[2:]]
 
 
 @command("slowlog|get", -2, "Always empty; the status page lists slow calls.")

@@ -7,7 +7,9 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from cacheservice.resp.protocol import Error
-from cacheservice.resp.table import shown, wrong_arity
+from cacheservice.resp.table import check_length, shown, wrong_arity
+
+MAX_LOCAL_ARGUMENTS: Final = 20_000
 
 Handler: TypeAlias = Callable[[Any, list[bytes]], Any]
 """Takes the Connection and the command with its name. Returns a Reply, or a Deferred or coroutine for one."""
@@ -53,4 +55,5 @@ def find_local(args: list[bytes]) -> LocalCommand | None:
             raise Error(f"ERR unknown subcommand '{shown(args[1])}'. Try {name.decode().upper()} HELP.")
     if found is None or (len(args) != found.arity if found.arity > 0 else len(args) < -found.arity):
         raise wrong_arity(found.name if found else name.decode())
+    check_length(args, MAX_LOCAL_ARGUMENTS)
     return found

@@ -6,6 +6,7 @@ a connection pool behind a load balancer may send the next EVALSHA to another no
 
 from __future__ import annotations
 
+import asyncio
 from hashlib import sha1
 from typing import Any
 
@@ -106,6 +107,7 @@ def _remember(conn: Connection, source: bytes) -> bytes:
 async def _find(conn: Connection, digest: bytes) -> bytes | None:
     digest = digest.lower()
     if digest not in conn.port.scripts and len(digest) == _DIGEST_BYTES:
+        await asyncio.sleep(0)  # SCRIPT EXISTS may ask for thousands.
         header, _, rest = (await _on_shared(conn, [b"hget", _SHARED, digest])).partition(b"\r\n")
         if header.startswith(b"$") and rest:
             _remember(conn, rest[:-2])  # Under its true digest, in case somebody has overwritten the field.

@@ -30,14 +30,10 @@ def check(value: bytes) -> None:
     """
     if HEADER.size <= len(value) <= MAX_COLLECTION_BYTES:
         kind, form, flags, count = HEADER.unpack_from(value)
-        if (
-            form == ENCODING_VERSION
-            and count
-            and flags <= (kind == HASH)
-            and _is_valid(value, kind, flags, count)
-        ):
-            check_count(count)
-            return
+        if form == ENCODING_VERSION and 0 < count < len(value) and flags <= (kind == HASH):
+            check_count(count)  # First, because each element takes time and memory.
+            if _is_valid(value, kind, flags, count):
+                return
     raise InvalidArgument("the value of a collection is damaged", field="value")
 
 
@@ -71,7 +67,9 @@ def _is_hash(value: bytes, fields: int, count: int) -> bool:
     if not values or end_of(value, values, count) != len(value):
         return False
     times = memoryview(value)[HEADER.size : fields].cast("Q")
-    return set(times) != {NEVER} and _are_names(PackedStrings(value, fields, count).slice(0, count))
+    if times and max(set(times) - {NEVER}, default=NEVER) >= 2**63:  # Some field expires, at an int64.
+        return False
+    return _are_names(PackedStrings(value, fields, count).slice(0, count))
 
 
 def _are_names(names: list[bytes]) -> bool:

@@ -118,5 +118,5 @@ def test_repeated_arguments_cannot_multiply_replies_or_work(run: Node) -> None:
     run(f"SADD s {NAMES}")
     assert "max_message_bytes" in run("HMGET h" + " a" * 50)
     assert "max_message_bytes" in run("HRANDFIELD h -50 WITHVALUES")
-    assert "at most 400000" in run("SUNION" + " s" * 1_001)
-    assert "at most 400000" in run("ZINTER 1001" + " s" * 1_001)
+    assert "at most 200000" in run("SUNION" + " s" * 1_001)
+    assert "at most 200000" in run("ZINTER 1001" + " s" * 1_001)

@@ -1,5 +1,8 @@
 from __future__ import annotations
 
+import fnmatch
+from itertools import product
+
 import pytest
 
 from cacheservice.errors import InvalidArgument
@@ -29,3 +32,15 @@ def test_patterns(pattern: bytes, prefix: bytes, matching: list[bytes], others: 
 def test_a_long_pattern_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="at most 2048 bytes"):
         Glob(b"a" * (MAX_PATTERN_BYTES + 1))
+
+
+@pytest.mark.parametrize("pattern", [b"*a" * 65, b"*%b*" % (b"?" * 41)])
+def test_a_costly_pattern_is_refused(pattern: bytes) -> None:
+    with pytest.raises(InvalidArgument, match="stars"):
+        Glob(pattern)
+
+
+def test_short_patterns_match_as_in_fnmatch() -> None:
+    names = [bytes(name) for size in range(4) for name in product(b"ab", repeat=size)]
+    for pattern in map(bytes, product(b"a?*", repeat=5)):
+        assert list(filter(Glob(pattern).matches, names)) == fnmatch.filter(names, pattern)

@@ -1,0 +1,92 @@
+"""Commands and pipelines that would keep a node from serving others."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, MAX_LOCAL_ARGUMENTS, find_local
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET
+from cacheservice.node.shard.time_share import TOLERATED_MS
+from cacheservice.resp import database
+from cacheservice.resp.protocol import Error
+from cacheservice.resp.splitting import MAX_PARTS, Split
+from cacheservice.resp.table import MAX_ARGUMENTS
+from cacheservice.resp.transaction import build
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+
+
+async def test_a_transaction_beyond_its_time_writes_nothing(
+    redis: RedisClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "CPU_SECONDS", 1e-9)
+    assert "CPU time" in (await redis.pipeline("MULTI", *["INCR a"] * 500, "EXEC"))[-1]
+    assert "CPU time" in await redis("MSETNX" + " a 1" * 500)
+    assert await redis("INCR a") == 1
+
+
+async def test_postponed_commands_run_once_and_in_order() -> None:
+    async with redis_cluster(2) as cluster:
+        redis, keys = await cluster.connect(), range(10)
+        primaries = [server._redis.port.gateway._coordinator._primary for server in cluster.servers.values()]
+        now = primaries[0]._clock.now_ms()
+        for primary in primaries:
+            primary._time_share.record("slow", now - 400, now)
+        replies = await redis.pipeline(*[f"{name} {key}" for name in ("INCR", "GETDEL") for key in keys])
+        assert replies == [1] * len(keys) + [b"1"] * len(keys)
+        assert primaries[0]._clock.now_ms() >= now + 100 - TOLERATED_MS
+
+
+async def test_other_work_runs_between_the_keyless_commands_of_a_transaction(
+    redis: RedisClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    turns: list[None] = []
+
+    def count_turns(*_: object) -> int:
+        asyncio.get_running_loop().call_soon(turns.append, None)
+        return len(turns)
+
+    monkeypatch.setattr(LOCAL_COMMANDS[b"info"], "run", count_turns)
+    assert (await redis.pipeline("MULTI", "INFO", "INFO", "INFO", "EXEC"))[-1] == [0, 1, 2]
+
+
+async def test_a_command_on_many_hash_tags_needs_memory(cluster: RedisCluster, redis: RedisClient) -> None:
+    budget, command = cluster.servers["n1"]._redis.clients.budget, ["EXISTS", *map(str, range(500))]
+    budget.used += budget.limit
+    assert "too many calls" in await redis([*command])
+    budget.free(budget.limit)
+    assert await redis([*command]) == 0
+
+
+async def test_restore_counts_the_members_before_it_reads_them(redis: RedisClient) -> None:
+    payload = b"cacheservice1\0" + HEADER.pack(SET, ENCODING_VERSION, 0, 200_000) + bytes(200_004)
+    assert "100000" in (await redis(["RESTORE", "a", "0", payload])).replace(",", "")
+
+
+async def test_restore_refuses_an_expiry_beyond_int64(redis: RedisClient) -> None:
+    _, dump = await redis.pipeline("HSETEX a EX 900 FIELDS 1 f v", "DUMP a")
+    at = len(b"cacheservice1\0") + HEADER.size
+    assert "damaged" in await redis(["RESTORE", "b", "0", dump[:at] + b"\xfe" * 8 + dump[at + 8 :]])
+
+
+async def test_clients_take_turns_with_large_values_of_another_node() -> None:
+    async with redis_cluster(2, max_message_bytes="256KiB", max_value_bytes="100KiB") as cluster:
+        clients, value = [await cluster.connect() for _ in range(6)], bytes(100_000)
+        gateway = cluster.servers["n1"]._redis.port.gateway
+        key = next(key for key in map(str, range(100)) if gateway.primary_of(key) == "n2")
+        await clients[0](["SET", key, value])
+        assert "request fewer keys" in await clients[0](["MGET", *[key] * 9])
+        replies = await asyncio.gather(*[each.pipeline(*[f"GET {key}"] * 3) for each in clients])
+        assert replies == [[value] * 3] * len(clients)
+
+
+def test_the_number_of_arguments_is_limited() -> None:
+    with pytest.raises(Error, match="'del' must have at most 120000"):
+        build([[b"del"] * (MAX_ARGUMENTS + 1)], 2, 0)
+    with pytest.raises(Error, match="transaction must have at most 250000"):
+        build([[b"del"] * MAX_ARGUMENTS] * 3, 2, 0)
+    with pytest.raises(Error, match="at most 100000 keys"):
+        Split([[b"del"] * (MAX_PARTS + 2)], 0)
+    with pytest.raises(Error, match="at most 20000"):
+        find_local([b"unsubscribe"] * (MAX_LOCAL_ARGUMENTS + 1))

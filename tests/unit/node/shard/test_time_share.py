@@ -1,0 +1,25 @@
+from __future__ import annotations
+
+from cacheservice.node.shard.time_share import MAX_DEBT_MS, TimeShare
+
+
+def test_transactions_get_four_fifths_of_the_time() -> None:
+    share, used = TimeShare(), 0
+    for now in range(5_000):
+        if not share.must_wait("key", now):
+            share.record("key", now, now + 1)
+            used += 1
+    assert 4_000 <= used <= 4_050
+
+
+def test_other_keys_go_before_the_slow_one() -> None:
+    share = TimeShare()
+    share.record("slow", 0, 300)
+    waiting = [[key for key in ("slow", "other") if share.must_wait(key, now)] for now in (300, 340, 370)]
+    assert waiting == [["slow", "other"], ["slow"], []]
+
+
+def test_a_suspended_process_soon_continues() -> None:
+    share = TimeShare()
+    share.record("key", 0, 60_000)
+    assert not share.must_wait("key", 60_000 + MAX_DEBT_MS)
