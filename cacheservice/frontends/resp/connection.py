@@ -53,6 +53,8 @@ class Port:
         self.stats = stats
         self.clients = clients
         self.batcher = Batcher(gateway, stats)
+        self.bulk_lock = asyncio.Lock()
+        """Lets commands on many hash tags take turns, so that together they do not stall the node."""
         self.max_value_bytes = int(settings.max_value_bytes)
         self.scripts: Any = LRUCache(SCRIPT_CACHE_BYTES, _script_bytes)
         """The sources of Lua scripts, by their SHA-1 digests."""
@@ -78,6 +80,7 @@ class Connection(Client):
         super().__init__(ConnectionBudget(port.clients.budget, is_bounded=True))
         self.port = port
         self.gateway = port.gateway
+        self.bulk_lock = port.bulk_lock
         self.transport = transport
         self.caller = Caller("", names_in(transport.get_extra_info("peercert")))
         self.version = 2

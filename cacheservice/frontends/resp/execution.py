@@ -27,6 +27,7 @@ class Session(Protocol):
     gateway: Gateway
     caller: Caller
     budget: ConnectionBudget
+    bulk_lock: asyncio.Lock
     version: int
     database: int
 
@@ -95,7 +96,7 @@ async def _run_split(session: Session, split: Split) -> list[Reply]:
         for count in range(1, split.part_count + 1):
             split.add_next()
             if count % MAX_WINDOW_KEYS == 0:
-                await asyncio.sleep(0)
+                await _take_turn(session)
         outcomes = await _execute(
             session, (build(group, session.version, session.database) for group in split.groups)
         )
@@ -116,7 +117,7 @@ async def _execute(
     outcomes: list[list[bytes] | CacheServiceError] = []
     for window in _windows(transactions):
         if outcomes:
-            await asyncio.sleep(0)
+            await _take_turn(session)
         results = await resolve(gateway.execute(session.caller, window, None))
         for transaction, first in zip(window, results, strict=True):
             result = first
@@ -133,6 +134,12 @@ async def _execute(
                     f"ERR a reply must be at most {gateway.max_message_bytes} bytes (max_message_bytes)"
                 )
     return outcomes
+
+
+async def _take_turn(session: Session) -> None:
+    """Yields to the event loop. Of all the callers that wait here, at most one continues in a turn."""
+    async with session.bulk_lock:
+        await asyncio.sleep(0)
 
 
 def _windows(transactions: Iterable[Transaction]) -> Iterator[list[Transaction]]:

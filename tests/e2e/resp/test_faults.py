@@ -90,7 +90,7 @@ class Workload:
     def cache(self, client: Any, name: str) -> None:
         """A copy that is not invalidated stays outdated for ever."""
         client.get(name)
-        with redis.Redis(port=client.get_connection_kwargs()["port"], host="127.0.0.1", retry=None) as other:
+        with redis.Redis.from_url(f"redis://127.0.0.1:{client.get_connection_kwargs()['port']}") as other:
             other.set(name, "new")
         wait_until(lambda: client.get(name) == b"new", "the copy is invalidated")
 
