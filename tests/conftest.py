@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from cacheservice.resp import database
 from cacheservice.testing.local import TEST_SETTINGS
 from tests.effort import FULL_EXAMPLES, SOAK
 from tests.steady_time import SteadyTime
@@ -118,3 +119,9 @@ def transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
     """Runs the test once with each gRPC server, for all nodes that it starts in this process."""
     monkeypatch.setitem(TEST_SETTINGS, "transport", request.param)
     return str(request.param)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _unhurried_transactions() -> None:
+    """Lifts the limit for nodes in this process, where one garbage collection can take as long."""
+    database.CPU_SECONDS = 60.0
