@@ -9,7 +9,7 @@ PYTEST := $(BIN)/python -m pytest --quiet --durations 10 --dist worksteal --nump
 # Tests use a build without the C compiler's optimisations, which take most of the time to compile.
 BUILD := build/$(if $(SOAK),compiled,unoptimised)
 FAST_TESTS := tests/unit tests/simulation tests/faults tests/fuzz benchmarks/tests/test_operations.py
-COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py
+COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence resp rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py
 export TRACES_DIR ?= $(CURDIR)/../shared/traces
 export PATH := $(CURDIR)/.tools/kubernetes/bin:$(PATH):$(CURDIR)/.tools/valkey/bin
 # Otherwise each of the hundreds of processes that the tests start would compile all source again.
