@@ -67,7 +67,7 @@ def proxies() -> Iterator[Servers]:
     with ExitStack() as stack:
         ours = stack.enter_context(peer_servers.cacheservice(3))
         redis = stack.enter_context(peer_servers.redis())
-        proxy = [stack.enter_context(peer_servers.nutcracker(redis))]
+        proxy = [stack.enter_context(peer_servers.nutcracker(redis))[0]]
         yield {"cacheservice-proxy": ours[:1], "redis-py-proxy": proxy}
 
 

@@ -88,18 +88,18 @@ def redis_cluster() -> Iterator[list[str]]:
 
 
 @contextmanager
-def nutcracker(server: str) -> Iterator[str]:
-    """Runs twemproxy in front of the Redis at `server`, and yields the proxy's address."""
+def nutcracker(*servers: str) -> Iterator[tuple[str, int]]:
+    """Runs twemproxy in front of these Redis addresses, and yields its address and process id."""
     [port, stats_port] = free_ports(2)
     with TemporaryDirectory() as folder:
         settings = Path(folder, "nutcracker.yml")
         settings.write_text(
             f"pool:\n  listen: 127.0.0.1:{port}\n  redis: true\n  distribution: ketama\n"
-            f"  servers:\n   - {server}:1\n"
+            "  servers:\n" + "".join(f"   - {server}:1\n" for server in servers)
         )
         command = [program("nutcracker"), "-c", str(settings), "-s", str(stats_port), "-m", "16384"]
-        with running(command, f"127.0.0.1:{port}"):
-            yield f"127.0.0.1:{port}"
+        with running(command, f"127.0.0.1:{port}") as process:
+            yield f"127.0.0.1:{port}", process
 
 
 @contextmanager
