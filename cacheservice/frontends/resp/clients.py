@@ -78,7 +78,7 @@ class Clients:
             self.drop(next(iter(self._anonymous)), "limit")
 
     def admit(self, client: Client, account: str) -> bool:
-        """Gives a client a place, if need be that of an application with more than its share."""
+        """Admits a client, or returns False. At the limit, drops a client of the account with the most."""
         if client.id not in self.by_id:
             return False
         own = self._admitted.setdefault(account, {})

@@ -6,11 +6,11 @@ Consecutive commands on keys run together, as a `Window`. Any other command runs
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, MutableMapping, Sized
 from functools import partial
 from time import monotonic
 from types import CoroutineType
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeVar
 
 from cachetools import LRUCache
 
@@ -22,7 +22,7 @@ from cacheservice.frontends.resp.execution import run_command
 from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
-from cacheservice.frontends.resp.requests import request_of
+from cacheservice.frontends.resp.requests import Request, request_of
 from cacheservice.resp.protocol import Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.table import COMMANDS, lookup
 from cacheservice.rpc.server import ConnectionBudget, internal_error
@@ -37,7 +37,17 @@ SCRIPT_CACHE_BYTES: Final = 4 * 1024 * 1024
 _BEFORE_AUTH: Final = (b"auth", b"hello", b"quit", b"reset")
 _BEFORE_JOIN: Final = (*_BEFORE_AUTH, b"client", b"command", b"config", b"info", b"select")
 _HTTP: Final = (b"post", b"host:")
-"""A web page can make a browser send commands in the body of a request, which has one of these before it."""
+"""Words that begin lines of an HTTP request. A web page could otherwise send commands in a request's body."""
+
+T = TypeVar("T")
+
+
+class ReadTracker(Protocol):
+    """The part of `tracking.Tracking` that a connection calls."""
+
+    def must_run_alone(self, args: list[bytes]) -> bool: ...
+
+    def run(self, args: list[bytes], execute: Callable[[], Reply]) -> Reply: ...
 
 
 def _script_bytes(source: bytes) -> int:
@@ -56,17 +66,17 @@ class Port:
         self.bulk_lock = asyncio.Lock()
         """Lets commands on many hash tags take turns, so that together they do not stall the node."""
         self.max_value_bytes = int(settings.max_value_bytes)
-        self.scripts: Any = LRUCache(SCRIPT_CACHE_BYTES, _script_bytes)
+        self.scripts: MutableMapping[bytes, bytes] = LRUCache(SCRIPT_CACHE_BYTES, _script_bytes)
         """The sources of Lua scripts, by their SHA-1 digests."""
         self.started_at = monotonic()
-        self.tracking: Any = None
-        """The TrackingTable."""
-        self.stampede_guard: Any = None
-        """The StampedeGuard, if a namespace is protected."""
-        self.tasks: set[asyncio.Task[Any]] = set()
+        self.tracking_table: object = None
+        """The TrackingTable, which only tracking.py uses."""
+        self.revise_misses: Callable[[Connection, list[Request], list[bytes]], Reply] | None = None
+        """`StampedeGuard.revise`, if a namespace is protected."""
+        self.tasks: set[asyncio.Task[object]] = set()
         """Tasks that are cancelled when the port closes."""
 
-    def spawn(self, coroutine: Any) -> asyncio.Task[Any]:
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(coroutine)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
@@ -84,16 +94,17 @@ class Connection(Client):
         self.transport = transport
         self.caller = Caller("", names_in(transport.get_extra_info("peercert")))
         self.version = 2
+        """The version of RESP: 2 or 3."""
         self.database = 0
         self.labels: dict[str, str] = {}
         """The client's "name", "lib-name" and "lib-ver"."""
         self.intercept: Handler | None = None
         """Gets every command instead of `execute`, as within MULTI."""
         self.multi = MultiState(self.budget, port.gateway.max_message_bytes)
-        self.subscriptions: Any = None
-        """The Subscriptions, from the first one on."""
-        self.tracking: Any = None
-        """The Tracking, while it is on."""
+        self.subscriptions: Sized | None = None
+        """The `pubsub.Subscriptions`, once the client has subscribed."""
+        self.tracking: ReadTracker | None = None
+        """Set while CLIENT TRACKING is on."""
         self.on_close: list[Callable[[], None]] = []
         """Functions to call once, at RESET or when the connection closes."""
         self.is_closed = False
@@ -110,6 +121,7 @@ class Connection(Client):
         self._push_bytes = 0
         self._input_waiter: asyncio.Future[None] | None = None
         self._charged = 0
+        """Bytes of input and pushes that `regulate` has charged to the budget."""
         self._is_scheduled = False
         self._is_reading = True
         self._needs_input = True
@@ -141,7 +153,7 @@ class Connection(Client):
             self._parser.max_bytes = UNAUTHENTICATED_BYTES
             self.port.clients.await_login(self)
 
-    def execute(self, args: list[bytes]) -> Any:
+    def execute(self, args: list[bytes]) -> Reply:
         """Executes one command alone. Returns or raises as a `Handler` does."""
         local = find_local(args)
         if local is not None:
@@ -295,11 +307,11 @@ class Connection(Client):
             try:
                 request = request_of(name, args, self.version, self.database, self.port.max_value_bytes)
             except Exception:
-                return window  # `execute` deals with it.
+                return window  # Run alone, the command is split across hash tags, or gets its error reply.
             window = window or Window(self.caller, self.version, self.budget, self._window_done)
             if not window.add(request, self._parser.command_bytes):
                 return window
-            self._begun(name)
+            self._consume_next(name)
 
     def _parse(self, may_reply: bool) -> list[bytes] | None:
         try:
@@ -311,7 +323,7 @@ class Connection(Client):
                 self.quit()
             return None
 
-    def _begun(self, name: bytes) -> None:
+    def _consume_next(self, name: bytes) -> None:
         self._next, self.idle_seconds = None, 0
         self.port.stats.count_command(name)
 
@@ -321,10 +333,10 @@ class Connection(Client):
         requests, replies = window.requests, window.take_replies()
         self._window, self.is_busy = window if window.requests else None, False
         try:
-            if self.port.stampede_guard is None or self.is_closed:
+            if self.port.revise_misses is None or self.is_closed:
                 self._replies.extend(replies)
             else:
-                self._reply(self.port.stampede_guard.revise(self, requests, replies))
+                self._reply(self.port.revise_misses(self, requests, replies))
             self._advance()
         except Exception:  # The other connections of the batch must still get their replies.
             internal_error()
@@ -332,7 +344,7 @@ class Connection(Client):
 
     def _run_alone(self, args: list[bytes]) -> None:
         name = args[0].lower()
-        self._begun(name if name in LOCAL_NAMES or name in COMMANDS else b"unknown")
+        self._consume_next(name if name in LOCAL_NAMES or name in COMMANDS else b"unknown")
         if name in _HTTP:
             self.port.clients.drop(self, "protocol")
             return
@@ -349,7 +361,7 @@ class Connection(Client):
             reply = error_reply(error)
         self._reply(reply)
 
-    def _dispatch(self, args: list[bytes]) -> Any:
+    def _dispatch(self, args: list[bytes]) -> Reply:
         return self.execute(args) if self.intercept is None else self.intercept(self, args)
 
     def _reply(self, reply: object) -> None:

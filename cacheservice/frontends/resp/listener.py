@@ -43,8 +43,8 @@ class RedisListener(Acceptor):
     def serve(self, gateway: Gateway) -> None:
         self.port = Port(gateway, self._settings, self._stats, self.clients)
         if self._listening:
-            self.port.tracking = TrackingTable(self.port)
-            self.port.stampede_guard = StampedeGuard(self.port) if gateway.any_load_wait else None
+            self.port.tracking_table = TrackingTable(self.port)
+            self.port.revise_misses = StampedeGuard(self.port).revise if gateway.any_load_wait else None
             self.port.spawn(self._tick())
             self.start()
 

@@ -9,7 +9,6 @@ import asyncio
 import logging
 from contextlib import ExitStack
 from os.path import commonprefix
-from typing import Any
 
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.registry import command, find_local
@@ -25,7 +24,7 @@ from cacheservice.v1.topics_pb2 import PublishRequest
 _log = logging.getLogger(__name__)
 
 INVALIDATIONS = b"__redis__:invalidate"
-"""The channel of CLIENT TRACKING with REDIRECT. It is no topic, and needs no right."""
+"""The channel of CLIENT TRACKING with REDIRECT. It is not a topic, and needs no right."""
 
 _NO_REPLY = Encoded(b"")
 _WHILE_SUBSCRIBED = ("subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset")
@@ -100,7 +99,7 @@ class Subscriptions:
             subscription.on_end("a node did not confirm the subscription")
 
     def remove(self, names: list[bytes], is_pattern: bool) -> None:
-        """Unsubscribes from the names, or from all without any, and confirms each."""
+        """Unsubscribes from the names, or from all if none is given, and confirms each."""
         kind, held = (b"punsubscribe", self.patterns) if is_pattern else (b"unsubscribe", self.channels)
         if not (names or held):
             self.connection.push(Push([kind, None, len(self)]))
@@ -117,7 +116,7 @@ class Subscriptions:
             subscription.resources.close()
 
 
-def _execute_subscribed(connection: Connection, args: list[bytes]) -> Any:
+def _execute_subscribed(connection: Connection, args: list[bytes]) -> Reply:
     """Executes a command of a RESP2 subscriber, which cannot tell most replies from messages."""
     name = (find_local(args) or lookup(args)).name
     if name not in _WHILE_SUBSCRIBED:
@@ -168,7 +167,7 @@ async def pubsub_channels(connection: Connection, args: list[bytes]) -> Reply:
 
 @command("pubsub|numsub", -2, "Needs the right to read the channels' common prefix.")
 async def pubsub_numsub(connection: Connection, args: list[bytes]) -> Reply:
-    prefix = commonprefix([_topic(channel) for channel in args[2:]])  # noqa: RUF071 (they are no paths)
+    prefix = commonprefix([_topic(channel) for channel in args[2:]])  # noqa: RUF071 (they are not paths)
     counts, _ = await resolve(connection.gateway.count_subscribers(connection.caller, prefix))
     return [item for channel in args[2:] for item in (channel, counts[to_text(channel)])]
 

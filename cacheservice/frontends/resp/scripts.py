@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from hashlib import sha1
-from typing import Any
 
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import run_command
@@ -18,7 +17,7 @@ from cacheservice.resp.protocol import OK, Error, Reply
 from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of, with_keys
 from cacheservice.resp.table import integer
 from cacheservice.resp.transaction import build
-from cacheservice.server.gateway import TransactionResult, resolve
+from cacheservice.server.gateway import Result, TransactionResult, resolve
 
 MAX_RUNS = 8
 """How often a script is tried, if each run uses further keys outside KEYS."""
@@ -32,7 +31,7 @@ _DIGEST_BYTES = 40
 @command("eval_ro", -3, DIFFERENCES)
 @command("evalsha", -3, DIFFERENCES)
 @command("evalsha_ro", -3, DIFFERENCES)
-async def eval_(conn: Connection, args: list[bytes]) -> Any:
+async def eval_(conn: Connection, args: list[bytes]) -> Reply:
     args = await with_source(conn, args)
     for _ in range(MAX_RUNS):
         reply = await run_command(conn, args)
@@ -111,8 +110,7 @@ async def _find(conn: Connection, digest: bytes) -> bytes | None:
         header, _, rest = (await _on_shared(conn, [b"hget", _SHARED, digest])).partition(b"\r\n")
         if header.startswith(b"$") and rest:
             _remember(conn, rest[:-2])  # Under its true digest, in case somebody has overwritten the field.
-    source: bytes | None = conn.port.scripts.get(digest)
-    return source
+    return conn.port.scripts.get(digest)
 
 
 async def _on_shared(conn: Connection, *commands: list[bytes]) -> bytes:
@@ -121,7 +119,9 @@ async def _on_shared(conn: Connection, *commands: list[bytes]) -> bytes:
     )
 
 
-def _last_reply(results: list[Any]) -> bytes:
-    if not isinstance(results[0], TransactionResult):
-        raise results[0]
-    return results[0].response[-1]
+def _last_reply(results: list[Result]) -> bytes:
+    [result] = results
+    if isinstance(result, Exception):
+        raise result
+    assert isinstance(result, TransactionResult)
+    return result.response[-1]

@@ -52,7 +52,7 @@ class StampedeGuard:
         """By key, the id of the client that does not wait for it, or _ANY_CLIENT; and until when."""
 
     def revise(self, connection: Connection, requests: list[Request], replies: list[bytes]) -> Reply:
-        """Takes the replies of a window's first requests. Returns them, or a coroutine for better ones."""
+        """Returns a window's replies or, after a protected miss, a coroutine that rereads with leases."""
         missed: dict[int, str] = {}
         for row, reply in enumerate(replies):
             if requests[row].kind != GET or requests[row].is_array:
@@ -97,7 +97,7 @@ class StampedeGuard:
         if interrupted.done() or (client_id in (_ANY_CLIENT, connection.id) and monotonic() < until):
             return []
         wait_ms = self._gateway.load_wait_ms(connection.caller, key)
-        read: asyncio.Task[list[Result]] = self._port.spawn(self._read(connection, [key], wait_ms))
+        read = self._port.spawn(self._read(connection, [key], wait_ms))
         either: list[asyncio.Future[Any]] = [read, interrupted]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         if read.cancel():

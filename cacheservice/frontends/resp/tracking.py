@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
+from typing import cast
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.change_feed import ClusterFeed
@@ -34,7 +35,7 @@ MAX_PREFIX_BYTES = 4096
 """Maximum size of all prefixes of a connection."""
 
 _SCRIPTS = {b"eval": b"eval_ro", b"evalsha": b"eval_ro", b"evalsha_ro": b"eval_ro"}
-"""Any key of a script may be read, and need not be written."""
+"""Scripts are tracked as EVAL_RO is, since they may read any of their keys without writing it."""
 _SWITCH = "before disabling tracking for this client, and then re-enabling it with a different mode."
 
 
@@ -81,11 +82,15 @@ class Tracking:
         self.has_opted = False
         """Whether CLIENT CACHING precedes the next command or transaction."""
         self._connection = connection
-        self._table: TrackingTable = connection.port.tracking
+        self._table = cast("TrackingTable", connection.port.tracking_table)
         self._group: _Group | None = None
         self._keys: set[str] = set()
 
-    def is_reading(self) -> bool:
+    @staticmethod
+    def of(connection: Connection) -> Tracking | None:
+        return cast("Tracking | None", connection.tracking)
+
+    def tracks_reads(self) -> bool:
         """Whether the next command's reads are tracked."""
         return self.has_opted == (self.mode == b"optin")
 
@@ -117,12 +122,12 @@ class Tracking:
         reads: set[str] = set()
         writes: set[str] = set()
         key = partial(key_of, self._connection.database)
-        for args in commands if self._keys or self.is_reading() else ():
+        for args in commands if self._keys or self.tracks_reads() else ():
             with suppress(Error):  # The command has no keys, or will be refused.
                 found = lookup([_SCRIPTS.get(args[0].lower(), args[0]), *args[1:]])
                 if written := names_in(args, found.writes):
                     writes.update(map(key, written))
-                elif self.is_reading():
+                elif self.tracks_reads():
                     reads.update(filter(self.wants, map(key, names_in(args, found.reads))))
         return reads, writes & self._keys
 
@@ -271,7 +276,7 @@ def _checked_prefixes(prefixes: list[bytes]) -> tuple[bytes, ...]:
 )
 async def client_tracking(connection: Connection, args: list[bytes]) -> Reply:
     mode, given, redirect = _options(args[3:])
-    current: Tracking | None = connection.tracking
+    current = Tracking.of(connection)
     if args[2].lower() == b"off":
         if current is not None:
             connection.on_close.remove(current.close)
@@ -299,7 +304,8 @@ async def client_tracking(connection: Connection, args: list[bytes]) -> Reply:
 
 @command("client|caching", 3)
 def client_caching(connection: Connection, args: list[bytes]) -> Reply:
-    if connection.tracking is None:
+    tracking = Tracking.of(connection)
+    if tracking is None:
         raise Error(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT "
             "mode enabled"
@@ -307,21 +313,22 @@ def client_caching(connection: Connection, args: list[bytes]) -> Reply:
     mode = {b"yes": b"optin", b"no": b"optout"}.get(args[2].lower())
     if mode is None:
         raise Error(SYNTAX)
-    if connection.tracking.mode != mode:
+    if tracking.mode != mode:
         answer, needed = shown(args[2].upper()), shown(mode.upper())
         raise Error(f"ERR CLIENT CACHING {answer} is only valid when tracking is enabled in {needed} mode.")
-    connection.tracking.has_opted = True
+    tracking.has_opted = True
     return OK
 
 
 @command("client|getredir", 2)
 def client_getredir(connection: Connection, _: list[bytes]) -> Reply:
-    return -1 if connection.tracking is None else connection.tracking.redirect
+    tracking = Tracking.of(connection)
+    return -1 if tracking is None else tracking.redirect
 
 
 @command("client|trackinginfo", 2)
 def client_trackinginfo(connection: Connection, _: list[bytes]) -> Reply:
-    tracking: Tracking | None = connection.tracking
+    tracking = Tracking.of(connection)
     if tracking is None:
         return Map(["flags", Set(["off"]), "redirect", -1, "prefixes", []])
     flags = [b"on", tracking.mode] if tracking.mode else [b"on"]

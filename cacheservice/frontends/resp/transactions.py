@@ -6,7 +6,7 @@ affects later ones, such as SELECT or FLUSHDB, ends a stage: the commands after 
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import reply_to, run_commands, versions_of
@@ -46,12 +46,12 @@ def multi(connection: Connection, _: list[bytes]) -> Reply:
     return OK
 
 
-def _enqueue(connection: Connection, args: list[bytes]) -> Any:
+def _enqueue(connection: Connection, args: list[bytes]) -> Reply:
     is_script = args[0].lower() in SCRIPT_COMMANDS and len(args) > 2
     return _enqueue_script(connection, args) if is_script else _enqueue_command(connection, args)
 
 
-async def _enqueue_script(connection: Connection, args: list[bytes]) -> Any:
+async def _enqueue_script(connection: Connection, args: list[bytes]) -> Reply:
     try:
         return _enqueue_command(connection, await with_source(connection, args))
     except Exception:
@@ -59,7 +59,7 @@ async def _enqueue_script(connection: Connection, args: list[bytes]) -> Any:
         raise
 
 
-def _enqueue_command(connection: Connection, args: list[bytes]) -> Any:
+def _enqueue_command(connection: Connection, args: list[bytes]) -> Reply:
     state, name = connection.multi, args[0].lower()
     try:
         found = find_local(args) or lookup(args)
