@@ -45,14 +45,14 @@ class ProtocolError(Exception):
 
 
 class Map:
-    """Keys and values in turns: a map in RESP3, and a flat array in RESP2."""
+    """Alternating keys and values: a map in RESP3, and a flat array in RESP2."""
 
     def __init__(self, items: Sequence[Reply]) -> None:
         self.items = items
 
 
 class Pairs:
-    """Members and scores in turns: an array of two-element arrays in RESP3, and a flat array in RESP2."""
+    """Alternating members and scores: an array of two-element arrays in RESP3, and a flat array in RESP2."""
 
     def __init__(self, items: Sequence[Reply]) -> None:
         self.items = items

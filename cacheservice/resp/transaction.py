@@ -12,8 +12,8 @@ from cacheservice.node.operations import Transaction
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import hashes, keys, lists, scripting, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, key_of
-from cacheservice.resp.protocol import Error, Reply, encode
-from cacheservice.resp.table import command, lookup, names_in
+from cacheservice.resp.protocol import Error, encode
+from cacheservice.resp.table import lookup, names_in
 from cacheservice.ring import hash_tag
 
 COMMAND_MODULES: Final = [strings, keys, hashes, lists, sets, sorted_sets, scripting]
@@ -62,12 +62,6 @@ class Request:
             size += len(replies[-1])
             keyspace.check_size(size)
         return replies + database.messages
-
-
-@command("publish", 3, differences="In a script, it replies 0 and publishes after the commit.")
-def publish(db: Database, args: list[bytes]) -> Reply:
-    db.publish(args[1], args[2])
-    return 0
 
 
 def build(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 from collections.abc import AsyncIterator
 
 from cacheservice.frontends.resp.connection import Connection
@@ -13,6 +12,7 @@ from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.resp.database import name_of, prefix_of
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.keys import TYPE_NAMES
+from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Error, Reply
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
@@ -24,8 +24,7 @@ _ANY = Glob(b"*")
 
 @command("scan", -2, "`COUNT` is kept between 100 and 1,000. Starts over if the cluster changes.")
 async def scan(conn: Connection, args: list[bytes]) -> Reply:
-    if not re.fullmatch(rb"\d{1,20}", args[1]) or int(args[1]) >= 2**64:
-        raise Error("ERR invalid cursor")
+    check_cursor(args[1])
     options = {name.lower(): value for name, value in zip(args[2::2], args[3::2], strict=False)}
     count = integer(options.pop(b"count", b"1"))
     glob, kind = Glob(options.pop(b"match", b"*")), shown(options.pop(b"type", b"")).lower()
@@ -57,11 +56,11 @@ async def keys(conn: Connection, args: list[bytes]) -> Reply:
 
 @command("dbsize", 1, "Scans all keys of the database.")
 async def dbsize(conn: Connection, _args: list[bytes]) -> Reply:
-    count, fingerprint = 0, 0
+    count, epoch = 0, 0
     previous: set[bytes] = set()
     async for page in _pages(conn, _ANY):
-        if page.ring_epoch != fingerprint:
-            count, fingerprint, previous = 0, page.ring_epoch, set()
+        if page.ring_epoch != epoch:
+            count, epoch, previous = 0, page.ring_epoch, set()
         names = set(_names(conn, page, _ANY))
         count, previous = count + len(names - previous), names  # Adjacent pages may overlap.
     return count

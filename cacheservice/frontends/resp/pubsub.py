@@ -15,7 +15,7 @@ from cacheservice.frontends.resp.registry import command, find_local
 from cacheservice.names import prefix_to_text, to_bytes, to_text
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.protocol import Encoded, Error, Push, Reply
-from cacheservice.resp.table import lookup
+from cacheservice.resp.table import lookup, wrong_arity
 from cacheservice.server.codecs import topics
 from cacheservice.server.codecs.decode import key_
 from cacheservice.server.gateway import resolve
@@ -157,7 +157,7 @@ def publish(connection: Connection, args: list[bytes]) -> Reply:
 @command("pubsub|channels", -2)
 async def pubsub_channels(connection: Connection, args: list[bytes]) -> Reply:
     if len(args) > 3:
-        raise Error("ERR wrong number of arguments for 'pubsub|channels' command")
+        raise wrong_arity("pubsub|channels")
     glob = Glob(args[2] if len(args) == 3 else b"*")
     counts, _ = await resolve(
         connection.gateway.count_subscribers(connection.caller, prefix_to_text(glob.prefix))
