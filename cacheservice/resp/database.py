@@ -31,7 +31,7 @@ _ESCAPED_MARK: Final = _MARK + RESERVED
 
 def key_of(number: int, name: bytes) -> str:
     """Returns the key for a name in a database. Raises Error if it is too long."""
-    key = _qualified(number, to_text(name[: MAX_KEY_BYTES + 1]))
+    key = _qualified(number, to_text(name if len(name) <= MAX_KEY_BYTES else name[: MAX_KEY_BYTES + 1]))
     if len(key) > MAX_KEY_BYTES // 4 and len(key.encode()) > MAX_KEY_BYTES:
         size = max(len(name), len(key.encode()))
         raise Error(f"ERR key must be at most {MAX_KEY_BYTES} bytes, got {size} bytes")

@@ -103,7 +103,7 @@ def encode(reply: Reply, version: int) -> bytes:
     """Encodes a reply in RESP `version` 2 or 3."""
     if isinstance(reply, bytes):
         size = len(reply)
-        return b"".join([_BULK_HEADERS[size] if size < 1024 else b"$%d\r\n" % size, reply, b"\r\n"])
+        return b"%b%b\r\n" % (_BULK_HEADERS[size] if size < 1024 else b"$%d\r\n" % size, reply)
     if isinstance(reply, Status):
         return reply.encoded
     if isinstance(reply, Encoded):

@@ -187,21 +187,26 @@ class _Batch:
 
 
 def _values(reads: Reads, first: int, request: Request, version: int) -> bytes | CacheServiceError:
+    if not request.is_array:
+        if reads.outcomes[first] == _HIT:
+            return encode(reads.values[first], version)
+        return reads.errors[first] if first in reads.errors else encode(None, version)
     values: list[Reply] = []
     for row in range(first, first + len(request.keys)):
         if reads.outcomes[row] == _HIT:
             values.append(reads.values[row])
-        elif row in reads.errors and not (request.is_array and isinstance(reads.errors[row], WrongKind)):
+        elif row in reads.errors and not isinstance(reads.errors[row], WrongKind):
             return reads.errors[row]
         else:
             values.append(None)
-    return encode(values if request.is_array else values[0], version)
+    return encode(values, version)
 
 
 def _confirmation(writes: Writes, first: int, request: Request) -> bytes | CacheServiceError:
-    for row in range(first, first + len(request.keys)):
-        if row in writes.errors:
-            return writes.errors[row]
+    if writes.errors:
+        for row in range(first, first + len(request.keys)):
+            if row in writes.errors:
+                return writes.errors[row]
     return OK.encoded
 
 
