@@ -9,7 +9,7 @@ PYTEST := $(BIN)/python -m pytest --quiet --durations 10 --dist worksteal --nump
 # Tests use a build without the C compiler's optimisations, which take most of the time to compile.
 BUILD := build/$(if $(SOAK),compiled,unoptimised)
 FAST_TESTS := tests/unit tests/simulation tests/faults tests/fuzz benchmarks/tests/test_operations.py
-COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence resp rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py
+COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence resp rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py tests/e2e/resp/test_against_valkey.py
 export TRACES_DIR ?= $(CURDIR)/../shared/traces
 export PATH := $(CURDIR)/.tools/kubernetes/bin:$(PATH):$(CURDIR)/.tools/valkey/bin
 # Otherwise each of the hundreds of processes that the tests start would compile all source again.
@@ -41,7 +41,7 @@ unit: $(VENV)/test ## Run the fast tests
 newest: ## Run the fast tests on Python 3.15 (needs micromamba)
 	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
 	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python
-compiled: $(BUILD)/made ## Compile the hot path (needs a C compiler), and run its fast and slow tests
+compiled: $(BUILD)/made .tools/done ## Compile the hot path (needs a C compiler), and run its fast and slow tests
 	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 --dist loadgroup -m "not simulation" $(COMPILED_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done ## Run the other slow tests, and the end-to-end tests
 	EXAMPLES=full $(PYTEST) 4 -m "(slow or hypothesis or e2e) and not (simulation or network or alone)" $(COMPILED_TESTS:%=--ignore %) --timeout 600
