@@ -73,9 +73,11 @@ def redis_servers(count: int) -> Iterator[Server]:
 def fill(server: Server) -> None:
     # twemproxy closes the connection at HELLO and CLIENT SETINFO.
     with redis.from_url(server.url, protocol=2, driver_info=None) as client:
-        client.mset(dict.fromkeys(KEYS, VALUE))
-        if client.mget(KEYS) != [VALUE] * len(KEYS):
-            raise RuntimeError(f"{server.url} has not stored all keys")
+        for first in range(0, len(KEYS), 200):
+            keys = KEYS[first : first + 200]
+            client.mset(dict.fromkeys(keys, VALUE))
+            if client.mget(keys) != [VALUE] * len(keys):
+                raise RuntimeError(f"{server.url} has not stored all keys")
 
 
 def turn(server: Server, load: Load, commands: int) -> Turn:
