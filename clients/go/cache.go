@@ -200,7 +200,8 @@ func (c Cache[T]) encode(value T) ([]byte, error) {
 }
 
 func (c Cache[T]) decode(data []byte) (value T, err error) {
-	if c.client.compressAbove > 0 {
+	// Other formats may start with a marker by chance, but JSON cannot.
+	if _, isJSON := c.codec.(jsonCodec[T]); isJSON || c.client.compressAbove > 0 {
 		data, err = envelope.Unwrap(data)
 	}
 	if err == nil {

@@ -17,6 +17,7 @@ import (
 	"crypto/tls"
 	"log/slog"
 	"math"
+	"regexp"
 	"slices"
 	"sync"
 	"time"
@@ -39,8 +40,8 @@ type Config struct {
 	Timeout time.Duration
 	// LoadTimeout limits a Loader, and the wait for that of another process. The default is one minute.
 	LoadTimeout time.Duration
-	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Either all clients of a key
-	// have it on, with any threshold, or none.
+	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Typed views read compressed
+	// values in any case. With other codecs, either all clients of a key have it on, with any threshold, or none.
 	CompressAbove int
 	// TLS turns TLS on. Set its ServerName if the certificates do not contain the addresses that nodes advertise.
 	TLS *tls.Config
@@ -63,8 +64,8 @@ type Client struct {
 // New returns a client. It connects in the background, so it fails only for an invalid configuration.
 func New(config Config) (*Client, error) {
 	switch {
-	case len(config.Addresses) == 0 || slices.Contains(config.Addresses, ""):
-		return nil, invalid("Addresses", "one or more HOST:PORT", config.Addresses)
+	case len(config.Addresses) == 0 || slices.ContainsFunc(config.Addresses, isBadAddress):
+		return nil, invalid("Addresses", "one or more strings with one HOST:PORT each", config.Addresses)
 	case config.Timeout < 0:
 		return nil, invalid("Timeout", "at least 0", config.Timeout)
 	case config.LoadTimeout < 0:
@@ -99,6 +100,12 @@ func New(config Config) (*Client, error) {
 	})
 	return c, nil
 }
+
+// addressPattern matches HOST:PORT, and gRPC's targets with a resolver.
+var addressPattern = regexp.MustCompile(`^[^\s,/]*:\d+$|^(dns|unix|unix-abstract):.|^[\w+.-]+://[^/]*/.`)
+
+// isBadAddress catches mistakes that gRPC accepts. GetOrLoad would hide them by loading without the cache.
+func isBadAddress(address string) bool { return !addressPattern.MatchString(address) }
 
 func dialOptions(config Config) []grpc.DialOption {
 	transport := insecure.NewCredentials()

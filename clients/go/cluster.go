@@ -36,6 +36,7 @@ type cluster struct {
 
 // view is an immutable snapshot of the topology.
 type view struct {
+	id    string // Of the cluster; empty until a node has responded.
 	ring  ring.Ring
 	epoch uint64
 	nodes []*node // The ring's members in their order, then the seeds and the members that are said to be dead.
@@ -116,7 +117,7 @@ func (c *cluster) followTopology() {
 
 // adopt switches to a topology. With nil, it connects to the seeds.
 func (c *cluster) adopt(topology *pb.Topology) error {
-	old, next := c.view.Load(), &view{ring: ring.New(topology), epoch: topology.GetRingEpoch()}
+	old, next := c.view.Load(), &view{id: topology.GetClusterId(), ring: ring.New(topology), epoch: topology.GetRingEpoch()}
 	if topology != nil && len(next.ring.Members) == 0 {
 		return errNotReady
 	}
@@ -184,7 +185,19 @@ func (n *node) describe() (*pb.Topology, error) {
 	if err != nil {
 		return nil, fromStatus(status.Convert(err))
 	}
+	if !n.mayBelongTo(response.Topology.GetClusterId()) {
+		return nil, errOtherCluster
+	}
 	return response.Topology, nil
+}
+
+// mayBelongTo reports whether the client follows this node into a cluster. Only a seed can introduce a new one, once
+// the old one is gone. Otherwise, another cluster has reused the address.
+func (n *node) mayBelongTo(clusterID string) bool {
+	v := n.cluster.view.Load()
+	survives := func(member *node) bool { return member != n && !member.down.Load() }
+	return clusterID == v.id ||
+		slices.Contains(n.cluster.seeds, n.address) && !slices.ContainsFunc(v.nodes[:len(v.ring.Members)], survives)
 }
 
 // avoid sends calls to other nodes until this one has responded to a probe.
@@ -194,10 +207,13 @@ func (n *node) avoid() {
 	}
 	go func() {
 		for {
-			_, err := n.describe()
+			topology, err := n.describe()
 			down := isTransient(err)
 			if wasDown := n.down.Swap(down); down && !wasDown && n.life.Err() == nil {
 				n.cluster.log.Warn("cacheservice: node is unreachable", "address", n.address, "error", err)
+			}
+			if err == nil && topology.GetClusterId() != n.cluster.view.Load().id {
+				n.cluster.refreshFrom(n)
 			}
 			if !sleep(n.life, probePause) || !down {
 				n.avoided.Store(false)

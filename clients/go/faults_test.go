@@ -3,6 +3,8 @@ package cacheservice_test
 import (
 	"context"
 	"os"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -185,6 +187,51 @@ func TestOutage(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		must(f.cache.GetOrLoad(f.ctx, f.key, returning("stored", nil)))
 		f.equal(must(f.other.Get(f.ctx, f.key)), "stored")
+	})
+}
+
+func TestLoadFromAnOutageIsNotSharedAfterIt(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.SetDown(true)
+		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrUnavailable)
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(5*time.Second, "old", nil))
+		n.SetDown(false)
+		time.Sleep(3 * time.Second)
+		must(f.other.Delete(f.ctx, f.key))
+		f.other.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "new", nil))
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, nil)), "new")
+	})
+}
+
+func TestRefreshesAreBounded(t *testing.T) {
+	simulate(t, func(f fixture, _ *network) {
+		values := map[string]string{}
+		for i := range 1_010 {
+			values[strconv.Itoa(i)] = "stale"
+		}
+		f.is(f.cache.SetMany(f.ctx, values, TTL(time.Second), Stale(time.Hour)), nil)
+		time.Sleep(time.Minute)
+		var refreshes atomic.Int32
+		var callers sync.WaitGroup
+		hang := func(ctx context.Context) (string, error) {
+			refreshes.Add(1)
+			return after(time.Hour, "", nil)(ctx)
+		}
+		for key := range values {
+			callers.Go(func() { f.equal(must(f.cache.GetOrLoad(f.ctx, key, hang)), "stale") })
+		}
+		callers.Wait()
+		synctest.Wait()
+		f.equal(refreshes.Load(), int32(1_000))
+	})
+}
+
+func TestCompressedJSONIsReadWithoutASetting(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		config, value := n.Config(), strings.Repeat("a", 1_000)
+		config.CompressAbove = 1
+		must(newFixture(f.T, config).cache.Set(f.ctx, f.key, value))
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("replaced", nil))) == value, true)
 	})
 }
 

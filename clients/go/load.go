@@ -21,6 +21,7 @@ import (
 const (
 	leaseWait       = time.Second // For which a node holds one request for a value that another process is loading.
 	maxLeaseWaits   = 512         // Such requests at a time. A connection has 1,000 streams, and batches need some.
+	maxRefreshes    = 1_000       // In the background. Further stale values are returned without a refresh.
 	maxFailureBytes = 1_024
 )
 
@@ -84,14 +85,15 @@ func (c Cache[T]) removeUndecodable(ctx context.Context, key string) {
 
 // loads has a client's flights. Unlike in x/sync/singleflight, a new lease replaces a flight, whose lease is then void.
 type loads struct {
-	cluster *cluster
-	timeout time.Duration
-	life    context.Context
-	cancel  context.CancelFunc
-	waits   chan struct{} // A semaphore of maxLeaseWaits.
-	running sync.WaitGroup
-	mutex   sync.Mutex
-	flights map[string]*flight
+	cluster   *cluster
+	timeout   time.Duration
+	life      context.Context
+	cancel    context.CancelFunc
+	waits     chan struct{} // A semaphore of maxLeaseWaits.
+	refreshes chan struct{} // A semaphore of maxRefreshes.
+	running   sync.WaitGroup
+	mutex     sync.Mutex
+	flights   map[string]*flight
 }
 
 // flight is a load, or the wait for that of another process, which all callers of a key share.
@@ -102,9 +104,10 @@ type flight struct {
 }
 
 type outcome struct {
-	data   []byte
-	err    error
-	cutoff time.Time // Unless zero, a call that began later may follow a write that the outcome lacks.
+	data     []byte
+	err      error
+	cutoff   time.Time // Unless zero, a call that began later may follow a write that the outcome lacks.
+	uncached bool      // Loaded during an outage. Callers that cannot reach the cache either ignore the cutoff.
 }
 
 // loading marks the context of a key's loader.
@@ -115,6 +118,7 @@ type loading struct {
 
 func newLoads(c *cluster, timeout time.Duration) *loads {
 	l := &loads{cluster: c, timeout: timeout, waits: make(chan struct{}, maxLeaseWaits), flights: map[string]*flight{}}
+	l.refreshes = make(chan struct{}, maxRefreshes)
 	l.life, l.cancel = context.WithCancel(c.life)
 	return l
 }
@@ -160,14 +164,17 @@ func (l load) get(ctx context.Context) ([]byte, error) {
 		switch {
 		case err == nil:
 			columns := read.batch.response.GetGet()
-			if lease := atRow(columns.Leases, read.row); lease != nil {
-				f = l.fly(ctx, true, func(ctx context.Context) outcome { return l.underLease(ctx, lease.Token, lease.LeaseMs) })
-			}
+			lease := atRow(columns.Leases, read.row)
 			if found := columns.Outcomes[read.row]; found != pb.GetOutcome_GET_OUTCOME_MISS {
+				if lease != nil {
+					l.refresh(ctx, lease)
+				}
 				result := outcomeOf(found, columns.Values[read.row], began)
 				return result.data, result.err
 			}
-			if f == nil {
+			if lease != nil {
+				f = l.fly(ctx, true, func(ctx context.Context) outcome { return l.underLease(ctx, lease.Token, lease.LeaseMs) })
+			} else {
 				f = l.fly(ctx, false, l.waitForOthers)
 			}
 		case ctx.Err() != nil:
@@ -186,9 +193,22 @@ func (l load) get(ctx context.Context) ([]byte, error) {
 				return nil, ctx.Err()
 			}
 		}
-		if f.cutoff.IsZero() || !began.After(f.cutoff) {
+		if f.cutoff.IsZero() || !began.After(f.cutoff) || f.uncached && err != nil {
 			return bytes.Clone(f.data), f.err
 		}
+	}
+}
+
+// refresh loads in the background. No caller waits for it, so a slow origin would otherwise get ever more loads.
+func (l load) refresh(ctx context.Context, lease *pb.LeaseAt) {
+	select {
+	case l.refreshes <- struct{}{}:
+		l.fly(ctx, true, func(ctx context.Context) outcome {
+			defer func() { <-l.refreshes }()
+			return l.underLease(ctx, lease.Token, lease.LeaseMs)
+		})
+	default:
+		go l.cluster.release(l.cluster.life, l.key, lease.Token, "")
 	}
 }
 
@@ -300,9 +320,9 @@ func (l load) underLease(ctx context.Context, token []byte, leaseMs uint32) outc
 	}
 	if set := result.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
 		set.GetReason() == pb.NotStoredReason_NOT_STORED_REASON_NO_TTL {
-		return outcome{data, err, loaded} // The lease shows that nobody wrote the key during the load.
+		return outcome{data: data, err: err, cutoff: loaded} // The lease shows that nobody wrote the key during the load.
 	}
-	return outcome{data, err, began}
+	return outcome{data: data, err: err, cutoff: began}
 }
 
 // renew goes on after a refusal, which may only mean that the key's primary was unreachable.
@@ -314,8 +334,9 @@ func (l load) renew(ctx context.Context, token []byte, interval time.Duration) {
 }
 
 func (l load) withoutCache(ctx context.Context) outcome {
+	began := time.Now()
 	data, err := l.callLoader(ctx)
-	return outcome{data: data, err: err}
+	return outcome{data: data, err: err, cutoff: began, uncached: true}
 }
 
 // callLoader returns in time even if the loader ignores its context.
@@ -343,9 +364,9 @@ func (l load) callLoader(ctx context.Context) (data []byte, err error) {
 
 func outcomeOf(found pb.GetOutcome, data []byte, cutoff time.Time) outcome {
 	if !hasValue(found) {
-		return outcome{nil, ErrNotFound, cutoff}
+		return outcome{err: ErrNotFound, cutoff: cutoff}
 	}
-	return outcome{data, nil, cutoff}
+	return outcome{data: data, cutoff: cutoff}
 }
 
 func isOutage(err error) bool { return isTransient(err) || errors.Is(err, errExhausted) }
