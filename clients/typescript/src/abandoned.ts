@@ -18,10 +18,14 @@ export class AbandonedWrites {
     else this.#byKey.set(call.key, [call]);
   }
 
-  blocks({ key, effect }: Call): boolean {
+  /** Whether the call must wait. Calls that began after it do not count, or a series of them could starve it. */
+  blocks({ key, effect, deadline }: Call): boolean {
     if (effect === Effect.None || this.isEmpty) return false;
-    if (effect === Effect.Invalidation) return [...this.#byKey.keys()].some((written) => written.startsWith(key));
-    return this.#byKey.has(key) || this.#invalidations.some((invalidation) => key.startsWith(invalidation.key));
+    const isEarlier = (other: Call) => other.deadline <= deadline; // All calls have the same timeout.
+    if (effect === Effect.Invalidation) {
+      return [...this.#byKey].some(([written, calls]) => written.startsWith(key) && calls.some(isEarlier));
+    }
+    return this.#byKey.has(key) || this.#invalidations.some((other) => key.startsWith(other.key) && isEarlier(other));
   }
 
   expire(now: number): void {

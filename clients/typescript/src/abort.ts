@@ -7,14 +7,24 @@ const callbacks = new WeakMap<AbortSignal, Set<() => void>>();
  * All callbacks of a signal share one listener, because Node.js warns of a leak beyond ten.
  */
 export function onAbort(signal: AbortSignal, callback: () => void): () => void {
-  const all = callbacks.get(signal) ?? new Set();
-  if (!callbacks.has(signal)) {
-    callbacks.set(signal, all);
-    signal.addEventListener("abort", () => all.forEach((each) => each()), { once: true });
+  if (signal.aborted) {
+    callback();
+    return () => {};
   }
-  if (signal.aborted) callback();
-  else all.add(callback);
-  return () => all.delete(callback);
+  const all = callbacks.get(signal) ?? new Set();
+  if (!all.size) {
+    callbacks.set(signal, all);
+    signal.addEventListener("abort", notify);
+  }
+  all.add(callback);
+  return () => {
+    // Node.js does not collect a signal of AbortSignal.any or AbortSignal.timeout while it has a listener.
+    if (all.delete(callback) && !all.size) signal.removeEventListener("abort", notify);
+  };
+}
+
+function notify(this: AbortSignal): void {
+  callbacks.get(this)?.forEach((callback) => callback());
 }
 
 /** Waits for the promise, or rejects with the signal's reason. The promise's work continues. */

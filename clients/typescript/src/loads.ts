@@ -58,7 +58,9 @@ export class Loads {
     private readonly router: Router,
     private readonly closed: AbortSignal,
     private readonly onError: (error: CacheError) => void,
-  ) {}
+  ) {
+    router.onWrite = this.#forget;
+  }
 
   async get<T>(job: Job<T>): Promise<T | undefined> {
     const { key, values, scope } = job;
@@ -96,6 +98,12 @@ export class Loads {
   async drain(): Promise<void> {
     await Promise.allSettled(this.#running);
   }
+
+  /** Keeps later callers from joining loads that a write has outdated. In an outage, no lease would show that. */
+  readonly #forget = (key: string, effect: Effect): void => {
+    if (effect !== Effect.Invalidation) this.#latest.delete(key);
+    else for (const loading of this.#latest.keys()) if (loading.startsWith(key)) this.#latest.delete(loading);
+  };
 
   #read({ key, scope }: Job<unknown>): Promise<LeasedRead | undefined> {
     scope.signal?.throwIfAborted();
@@ -246,8 +254,9 @@ export class Loads {
         return { ...read, asOf };
       }
     }
-    if (scope.signal?.aborted) return { found: false, asOf };
-    throw error;
+    if (!scope.signal?.aborted) throw error;
+    if (error !== scope.signal.reason) this.#report("a loader failed after its caller had left", error);
+    return { found: false, asOf };
   }
 
   #report(message: string, cause: unknown): void {

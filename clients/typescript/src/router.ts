@@ -1,4 +1,5 @@
 import { performance } from "node:perf_hooks";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { AbandonedWrites } from "./abandoned.js";
 import { backoff, onAbort } from "./abort.js";
 import { Call, Effect, type Invoke, type Request, type Scope } from "./call.js";
@@ -21,6 +22,8 @@ export class Router implements Listener {
   readonly cluster: Cluster;
   /** The error of a call that no node has answered. It is cleared when any node responds. */
   outage?: errors.CacheError;
+  /** Learns of each write and invalidation when it begins, even if it then fails. */
+  onWrite?: (key: string, effect: Effect) => void;
   readonly #abandoned = new AbandonedWrites();
   /** Calls that wait for a connection, an abandoned write, or their next round. */
   readonly #waiting: Call[] = [];
@@ -36,8 +39,11 @@ export class Router implements Listener {
   /** Executes a request. `T` is the type that `Batch.results` has for its kind. */
   submit<T>(key: string, request: Request, effect: Effect, { signal, traceparent }: Scope): Promise<T> {
     return new Promise<unknown>((resolve, reject) => {
+      const operation = request.kind === "operation" ? request.operation : undefined;
+      if (effect !== Effect.None && !operation?.set?.leaseToken.length) this.onWrite?.(key, effect);
       signal?.throwIfAborted();
-      if (this.#onDrained) throw new errors.UnavailableError("the client is closed");
+      const isClosed = operation?.release ? !this.cluster.size : this.#onDrained;
+      if (isClosed) throw new errors.UnavailableError("the client is closed");
       const { timeoutMs, maxPendingBytes } = this.settings;
       const now = performance.now();
       const call = new Call(key, request, effect, now + timeoutMs, traceparent, resolve, reject);
@@ -62,10 +68,13 @@ export class Router implements Listener {
 
   /** Refuses new calls, waits for the others, and closes all connections. Must be called only once. */
   async close(): Promise<void> {
-    await new Promise<void>((resolve) => {
-      this.#onDrained = resolve;
-      if (!this.#pendingBytes) resolve();
-    });
+    do {
+      await new Promise<void>((resolve) => {
+        this.#onDrained = resolve;
+        if (!this.#pendingBytes) resolve();
+      });
+      await nextTurn(); // The last reads may have got leases, which can still be released.
+    } while (this.#pendingBytes);
     clearInterval(this.#checking);
     this.cluster.close();
   }

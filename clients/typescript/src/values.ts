@@ -7,6 +7,7 @@ import { FailedPreconditionError, type CacheError } from "./errors.js";
 export interface Codec<T> {
   /** The client keeps the result until the call has ended, so it must not change meanwhile. */
   encode(value: T): Buffer;
+  /** Other callers may get the same `data`, so copy it instead of changing or returning it. */
   decode(data: Buffer): T;
 }
 

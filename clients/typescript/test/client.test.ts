@@ -4,6 +4,9 @@ import { randomUUID } from "node:crypto";
 import { getEventListeners, once } from "node:events";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
 import { beforeEach, expect, onTestFinished, test, vi } from "vitest";
+import { AbandonedWrites } from "../src/abandoned.js";
+import { Call, Effect } from "../src/call.js";
+import { CacheServiceClient, GetRequest } from "../src/generated/cacheservice/v1/cache.js";
 import { CollectionServiceClient, SetAddRequest } from "../src/generated/cacheservice/v1/collections.js";
 import {
   bytes,
@@ -112,6 +115,59 @@ test("close completes calls, and aborts loaders and locks", async () => {
   expect(await load).toBeInstanceOf(UnavailableError);
   await expect(cache.getOrLoad(key, () => 1)).rejects.toThrow("the client is closed");
   expect(await connect().getOrLoad(key, () => 2)).toBe(2);
+});
+
+test("close releases a lease that arrives meanwhile", async () => {
+  const cache = connect();
+  await Promise.all([expect(cache.getOrLoad(key, () => 1)).rejects.toThrow("the client is closed"), cache.close()]);
+  const stub = await connect().stub(CacheServiceClient, key);
+  const request = GetRequest.create({ key, lease: {} });
+  const token = await new Promise((resolve) => stub.get(request, (_, found) => resolve(found?.leaseToken)));
+  expect(token).not.toHaveLength(0);
+});
+
+test.each(["delete", "invalidateTag"] as const)("a load in an outage is not shared after %s", async (remove) => {
+  const cache = connect({ onError() {} }, "127.0.0.1:1");
+  const finish = await new Promise<(value: string) => void>((started) => {
+    void cache.getOrLoad(key, () => new Promise(started));
+  });
+  await expect(cache[remove](key)).rejects.toThrow(UnavailableError);
+  const later = cache.getOrLoad(key, () => "new");
+  await new Promise(setImmediate);
+  finish("old");
+  await new Promise(setImmediate);
+  expect(await later).toBe("new");
+});
+
+test("the failure of a loader whose caller has left is reported", async () => {
+  const [onError, controller, cause] = [vi.fn(), new AbortController(), new Error("no database")];
+  const loader = () => {
+    controller.abort("gone");
+    throw cause;
+  };
+  const call = connect({ onError }, "127.0.0.1:1").getOrLoad(key, loader, { signal: controller.signal });
+  await expect(call).rejects.toBe("gone");
+  await new Promise(setImmediate);
+  expect(onError.mock.lastCall).toMatchObject([{ reason: "LOAD_FAILED", cause }]);
+});
+
+test("calls leave no listener on their signal, which still aborts later ones", async () => {
+  const [cache, controller] = [connect(), new AbortController()];
+  const { signal } = controller;
+  await cache.getOrLoad(key, () => 1, { signal });
+  await cache.get(key, { signal });
+  expect(getEventListeners(signal, "abort")).toEqual([]);
+  const call = cache.get(key, { signal });
+  controller.abort("gone");
+  await expect(call).rejects.toBe("gone");
+});
+
+test("an invalidation waits only for abandoned writes that began before it", () => {
+  const call = (effect: Effect, deadline: number) =>
+    new Call(key, { kind: "get" }, effect, deadline, undefined, vi.fn(), vi.fn());
+  const abandoned = new AbandonedWrites();
+  abandoned.add(call(Effect.Idempotent, 2));
+  expect([1, 2, 3].map((time) => abandoned.blocks(call(Effect.Invalidation, time)))).toEqual([false, true, true]);
 });
 
 test("a lost lock aborts its signal, and throws when disposed", async () => {
