@@ -35,9 +35,9 @@ IN_CI = {
     " flask_caching flask_session flask_limiter limits",
     "node": "ioredis node_redis",
     "java": "jedis",
+    "go": "go_redis rueidis rueidis_cache rueidisaside redis_rate redsync",
 }
 IN_SOAK = {
-    "go": "go_redis rueidis rueidis_cache rueidisaside redis_rate redsync",  # Compiling takes a CPU-minute.
     "python_soak": "glide dogpile aiocache cashews litellm langchain celery celery_with_hash_tag",
     "node_soak": "keyv cache_manager connect_redis rate_limiter_flexible rate_limit_redis",
     "java_soak": "lettuce spring_cache spring_template spring_session spring_session_indexed redisson",
