@@ -203,6 +203,21 @@ func TestLoadFromAnOutageIsNotSharedAfterIt(t *testing.T) {
 	})
 }
 
+func TestLoadsOfManyKeysAreAwaitedInBatches(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		var callers sync.WaitGroup
+		for i := range 70 {
+			key := strconv.Itoa(i)
+			f.cache.GetOrLoad(f.cancelledSoon(), key, after(time.Hour, "", nil))
+			callers.Go(func() { f.equal(must(f.other.GetOrLoad(f.ctx, key, returning("a", nil))), "a") })
+		}
+		time.Sleep(time.Second / 2)
+		f.equal(n.last.Load().GetOperations() != nil, true)
+		f.client.Close()
+		callers.Wait()
+	})
+}
+
 func TestRefreshesAreBounded(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
 		values := map[string]string{}

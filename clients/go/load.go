@@ -20,7 +20,7 @@ import (
 
 const (
 	leaseWait       = time.Second // For which a node holds one request for a value that another process is loading.
-	maxLeaseWaits   = 512         // Such requests at a time. A connection has 1,000 streams, and batches need some.
+	maxLeaseWaits   = 64          // Such requests at a time. Further keys are polled in batches.
 	maxRefreshes    = 1_000       // In the background. Further stale values are returned without a refresh.
 	maxFailureBytes = 1_024
 )
@@ -272,15 +272,16 @@ func (l load) waitForOthers(ctx context.Context) outcome {
 }
 
 func (l load) askForLease(ctx context.Context) (found *pb.GetResponse, err error) {
-	var wait time.Duration
+	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{}}
 	select {
 	case l.waits <- struct{}{}:
-		wait = leaseWait
 		defer func() { <-l.waits }()
-	default:
+	default: // Thousands of unary calls would overload the node, which looks like an outage.
+		result, err := l.cluster.run(ctx, &call{key: l.key, operation: &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: request}}})
+		return result.GetGet(), err
 	}
-	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{WaitMs: uint32(wait.Milliseconds())}}
-	err = l.cluster.unary(ctx, l.key, wait, func(ctx context.Context, n *node) (err error) {
+	request.Lease.WaitMs = uint32(leaseWait.Milliseconds())
+	err = l.cluster.unary(ctx, l.key, leaseWait, func(ctx context.Context, n *node) (err error) {
 		found, err = pb.NewCacheServiceClient(n.conn).Get(ctx, request)
 		return err
 	})

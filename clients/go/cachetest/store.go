@@ -68,7 +68,7 @@ func (s *store) execute(operation *pb.KeyOperation, requestID uint64) (result *p
 	}
 	switch o := operation.Operation.(type) {
 	case *pb.KeyOperation_Get:
-		return &pb.KeyResult{Result: &pb.KeyResult_Get{Get: s.get(o.Get.Key, false)}}, nil
+		return &pb.KeyResult{Result: &pb.KeyResult_Get{Get: s.get(o.Get.Key, o.Get.Lease != nil)}}, nil
 	case *pb.KeyOperation_Set:
 		result.Result, err = s.set(o.Set)
 	case *pb.KeyOperation_Delete:

@@ -11,6 +11,8 @@ import type { Router } from "./router.js";
 import { isOutage } from "./status.js";
 import type { Values } from "./values.js";
 
+/** Further keys are polled in batches. Thousands of unary calls would time out, which looks like an outage. */
+const MAX_LONG_POLLS = 64;
 const MAX_POLL_MS = 1000;
 const MAX_POLL_PAUSE_MS = 500;
 /** The longest delay after another caller's failed load that a new caller waits out: the delay after one failure. */
@@ -127,22 +129,20 @@ export class Loads {
     this.onError(new UnavailableError(`loading without the cache: ${cause.message}`, { cause }));
   };
 
-  /** Waits a while for another process's load. It is a unary call, because a batch would wait for all its keys. */
+  /** Waits a while for another process's load. */
   #poll({ key, scope: { traceparent } }: Job<unknown>, round: number): Promise<Shared | undefined> {
     const poll = async (): Promise<Shared> => {
       const asOf = performance.now();
-      const response = await this.router.unary<pb.GetResponse>(key, Effect.None, { traceparent }, (stub, ...rest) => {
-        const waitMs = Math.max(0, Math.min(MAX_POLL_MS, (rest[1].deadline - Date.now()) >> 1));
-        stub.get(pb.GetRequest.create({ key, lease: { waitMs } }), ...rest);
-      });
-      const read: Shared = { ...leasedRead(response.outcome, response.value), failure: response.loadFailure, asOf };
-      this.#noteThrottling(read);
-      if (response.leaseToken.length) {
-        read.lease = { token: response.leaseToken, leaseMs: response.leaseMs };
+      const found = await (this.#polls.size < MAX_LONG_POLLS
+        ? this.#longPoll(key, { traceparent })
+        : this.router.submit<LeasedRead>(key, { kind: "lease" }, Effect.None, { traceparent }));
+      const read: Shared = { ...this.#noteThrottling(found), asOf };
+      const { lease } = read;
+      if (lease) {
         // By then a caller has claimed the lease, unless all have been cancelled.
-        setImmediate(() => claim(read) && this.router.onUnwantedLease(key, response.leaseToken));
+        setImmediate(() => claim(read) && this.router.onUnwantedLease(key, lease.token));
       } else if (!read.found && (read.failure?.mayWait ?? true)) {
-        // A node with too many waiting callers responds at once.
+        // A batch has its response at once, and so has a long poll if the node has too many.
         await sleep(Math.max(0, asOf + backoff(round, MAX_POLL_PAUSE_MS) - performance.now()));
       }
       return read;
@@ -154,6 +154,16 @@ export class Loads {
         .finally(() => this.#polls.delete(key));
     this.#polls.set(key, shared);
     return shared;
+  }
+
+  /** Lets the node wait for the value. It is a unary call, because a batch would wait for all its keys. */
+  async #longPoll(key: string, scope: Scope): Promise<LeasedRead> {
+    const response = await this.router.unary<pb.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
+      const waitMs = Math.max(0, Math.min(MAX_POLL_MS, (rest[1].deadline - Date.now()) >> 1));
+      stub.get(pb.GetRequest.create({ key, lease: { waitMs } }), ...rest);
+    });
+    const { outcome, value, loadFailure: failure, leaseToken: token, leaseMs } = response;
+    return { ...leasedRead(outcome, value), failure, lease: token.length ? { token, leaseMs } : undefined };
   }
 
   async #removeUndecodable({ key, values, scope }: Job<unknown>): Promise<void> {

@@ -91,6 +91,22 @@ test("callers share a load, but not the loaded object", async () => {
   expect(loader).toHaveBeenCalledOnce();
 });
 
+test("waiting for the loads of many keys takes few unary calls", async () => {
+  const [loading, waiting] = [connect(), connect()];
+  const keys = Array.from({ length: 100 }, (_, index) => `${key}:${index}`);
+  const start = (key: string) =>
+    new Promise<(value: number) => void>((started) => void loading.getOrLoad(key, () => new Promise(started)));
+  const finishers = await Promise.all(keys.map(start));
+  const unary = vi.spyOn(CacheServiceClient.prototype, "get");
+  onTestFinished(() => unary.mockRestore());
+  const values = Promise.all(keys.map((key) => waiting.getOrLoad(key, () => 2)));
+  while (!unary.mock.calls.length) await new Promise(setImmediate);
+  const polled = unary.mock.calls.length;
+  for (const finish of finishers) finish(1);
+  expect(new Set(await values)).toEqual(new Set([1]));
+  expect(polled).toBeLessThanOrEqual(64);
+});
+
 test("a loader that never ends times out", async () => {
   const call = connect().getOrLoad(key, () => new Promise(() => {}), { loadTimeoutMs: 1 });
   await expect(call).rejects.toThrow(DeadlineExceededError);
