@@ -34,7 +34,7 @@ def test_a_long_pattern_is_refused() -> None:
         Glob(b"a" * (MAX_PATTERN_BYTES + 1))
 
 
-@pytest.mark.parametrize("pattern", [b"*a" * 65, b"*%b*" % (b"?" * 41)])
+@pytest.mark.parametrize("pattern", [b"".join(b"*%d" % n for n in range(65)), b"*%b*" % (b"?" * 41)])
 def test_a_costly_pattern_is_refused(pattern: bytes) -> None:
     with pytest.raises(InvalidArgument, match="stars"):
         Glob(pattern)
