@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Final, TypeAlias
 
@@ -19,6 +19,8 @@ MAX_LINE_BYTES: Final = 64 * 1024
 """Maximum size of an inline command, as in Redis."""
 ARGUMENT_OVERHEAD: Final = 48
 """Bytes of memory that an argument takes beside its content."""
+ARGUMENTS_PER_STEP: Final = 2_048
+"""Number of arguments after which a `Parser` may pause."""
 MAX_EMPTY_COMMANDS: Final = 1_000
 """Maximum number of blank lines and empty arrays in a row. They are skipped without a pause."""
 _MAX_DIGITS: Final = 10
@@ -175,9 +177,14 @@ class Parser:
 
     A command may take `max_bytes`, counting ARGUMENT_OVERHEAD for each argument. A greater length is refused
     as soon as it is announced, and memory is spent only on bytes that have arrived.
+
+    With `on_pause`, the parser stops within a command after ARGUMENTS_PER_STEP arguments, sets `is_paused`,
+    and calls that function. It continues once the owner has cleared `is_paused`.
     """
 
-    def __init__(self, max_bytes: int) -> None:
+    def __init__(self, max_bytes: int, on_pause: Callable[[], None] | None = None) -> None:
+        self.is_paused = False
+        self._on_pause = on_pause
         self.max_bytes = max_bytes
         self.command_bytes = 0
         """Memory of the command that `next_command` has last returned, or of the arguments read so far."""
@@ -208,11 +215,11 @@ class Parser:
             self._needed = 0
 
     def next_command(self) -> list[bytes] | None:
-        """Returns a command's name and arguments, or None if it needs more input.
+        """Returns a command's name and arguments, or None if it needs more input or is paused.
 
         Raises ProtocolError, and does so again if it is called again.
         """
-        while self._later_bytes >= self._needed:
+        while self._later_bytes >= self._needed and not self.is_paused:
             if self._empty_commands > MAX_EMPTY_COMMANDS:
                 raise ProtocolError("too many empty commands")
             if self._needed or self._needs_newline or not self._data:
@@ -228,7 +235,7 @@ class Parser:
             if command:
                 self._empty_commands = 0
                 return command
-            if not (self._needed or self._needs_newline):
+            if not (self._needed or self._needs_newline or self.is_paused):
                 self._empty_commands += 1
         return None
 
@@ -247,7 +254,12 @@ class Parser:
                 return None
             self._missing, self.command_bytes = count, 0
         arguments = self._arguments
+        pause_at = self._missing - ARGUMENTS_PER_STEP
         while self._missing:
+            if self._missing == pause_at and self._on_pause is not None:
+                self.is_paused = True
+                self._on_pause()
+                return None
             start = self._at
             if start < len(data) and data[start] != ord("$"):
                 raise ProtocolError(f"expected '$', got '{chr(data[start])}'")

@@ -23,6 +23,7 @@ from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import Request, request_of
+from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.table import COMMANDS, lookup
 from cacheservice.rpc.server import ConnectionBudget, internal_error
@@ -63,8 +64,7 @@ class Port:
         self.stats = stats
         self.clients = clients
         self.batcher = Batcher(gateway, stats)
-        self.bulk_lock = asyncio.Lock()
-        """Lets commands on many hash tags take turns, so that together they do not stall the node."""
+        self.turns = TurnQueue()
         self.max_value_bytes = int(settings.max_value_bytes)
         self.scripts: MutableMapping[bytes, bytes] = LRUCache(SCRIPT_CACHE_BYTES, _script_bytes)
         """The sources of Lua scripts, by their SHA-1 digests."""
@@ -90,7 +90,7 @@ class Connection(Client):
         super().__init__(ConnectionBudget(port.clients.budget, is_bounded=True))
         self.port = port
         self.gateway = port.gateway
-        self.bulk_lock = port.bulk_lock
+        self.turns = port.turns
         self.transport = transport
         self.caller = Caller("", names_in(transport.get_extra_info("peercert")))
         self.version = 2
@@ -109,7 +109,7 @@ class Connection(Client):
         """Functions to call once, at RESET or when the connection closes."""
         self.is_closed = False
         self._soon = asyncio.get_running_loop().call_soon
-        self._parser = Parser(UNAUTHENTICATED_BYTES)
+        self._parser = Parser(UNAUTHENTICATED_BYTES, self._on_parser_paused)
         self._output = Output(transport, self.budget)
         self._next: list[bytes] | None = None
         """A parsed command that has not begun."""
@@ -263,7 +263,7 @@ class Connection(Client):
                 self._window, self.is_busy = window, True
                 self.port.batcher.submit(window)
             elif self._next is None:
-                is_drained = True
+                is_drained = not self._parser.is_paused
                 break
             elif self._is_scheduled or (until and monotonic() > until):
                 self._schedule()
@@ -322,6 +322,13 @@ class Connection(Client):
                 self._reply(Error(f"ERR Protocol error: {error}"))
                 self.quit()
             return None
+
+    def _on_parser_paused(self) -> None:
+        self.turns.add(self._resume_parser)
+
+    def _resume_parser(self) -> None:
+        self._parser.is_paused = False
+        self._advance()
 
     def _consume_next(self, name: bytes) -> None:
         self._next, self.idle_seconds = None, 0
@@ -394,7 +401,9 @@ class Connection(Client):
         if self.is_closed:
             return
         clients, is_large = self.port.clients, unparsed > LARGE_BYTES
-        should_read = clients.may_upload(self, is_large and self._needs_input) or not is_large
+        is_paused = self._parser.is_paused  # Such a client keeps its place among the uploads.
+        may_upload = clients.may_upload(self, is_large and (self._needs_input or is_paused))
+        should_read = (may_upload and not is_paused) or not is_large
         if should_read != self._is_reading and not self._has_input_ended:
             self._is_reading = should_read
             if should_read:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Final, Protocol
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
 from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
 from cacheservice.frontends.resp.errors import error_reply
 from cacheservice.frontends.resp.registry import find_local
+from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.database import key_of
 from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply, encode
@@ -27,7 +29,7 @@ class Session(Protocol):
     gateway: Gateway
     caller: Caller
     budget: ConnectionBudget
-    bulk_lock: asyncio.Lock
+    turns: TurnQueue
     version: int
     database: int
 
@@ -93,10 +95,8 @@ async def _run_split(session: Session, split: Split) -> list[Reply]:
         raise no_room()
     session.budget.hold(size)
     try:
-        for count in range(1, split.part_count + 1):
-            split.add_next()
-            if count % MAX_WINDOW_KEYS == 0:
-                await _take_turn(session)
+        for left in range(split.part_count, 0, -MAX_WINDOW_KEYS):
+            await session.turns.call(_add_parts, split, min(left, MAX_WINDOW_KEYS))
         outcomes = await _execute(
             session, (build(group, session.version, session.database) for group in split.groups)
         )
@@ -109,20 +109,24 @@ async def _run_split(session: Session, split: Split) -> list[Reply]:
     return split.replies(responses)
 
 
+def _add_parts(split: Split, count: int) -> None:
+    for _ in range(count):
+        split.add_next()
+
+
 async def _execute(
     session: Session, transactions: Iterable[Transaction]
 ) -> list[list[bytes] | CacheServiceError]:
     """Executes independent transactions, a window at a time. Returns the response or error of each."""
     gateway, size = session.gateway, 0
+    execute = partial(gateway.execute, session.caller)
     outcomes: list[list[bytes] | CacheServiceError] = []
     for window in _windows(transactions):
-        if outcomes:
-            await _take_turn(session)
-        results = await resolve(gateway.execute(session.caller, window, None))
+        results = await resolve(await session.turns.call(execute, window, None))
         for transaction, first in zip(window, results, strict=True):
             result = first
             if isinstance(result, AnswerTooLarge):
-                [result] = await resolve(gateway.execute(session.caller, [transaction], None))
+                [result] = await resolve(await session.turns.call(execute, [transaction], None))
             if isinstance(result, CacheServiceError):
                 outcomes.append(result)
                 continue
@@ -134,12 +138,6 @@ async def _execute(
                     f"ERR a reply must be at most {gateway.max_message_bytes} bytes (max_message_bytes)"
                 )
     return outcomes
-
-
-async def _take_turn(session: Session) -> None:
-    """Yields to the event loop. Of all the callers that wait here, at most one continues in a turn."""
-    async with session.bulk_lock:
-        await asyncio.sleep(0)
 
 
 def _windows(transactions: Iterable[Transaction]) -> Iterator[list[Transaction]]:

@@ -1,0 +1,78 @@
+"""Expensive steps of different connections never share an iteration of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from cacheservice.frontends.resp import turns
+from cacheservice.frontends.resp.turns import TurnQueue
+from cacheservice.resp.protocol import ARGUMENTS_PER_STEP, Parser, encode
+from cacheservice.resp.table import COMMANDS
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster
+
+
+class EarlierCalls:
+    """A function that returns how often it was called in earlier iterations of the event loop."""
+
+    def __init__(self) -> None:
+        self._calls: list[None] = []
+
+    def __call__(self, *_: object) -> int:
+        asyncio.get_running_loop().call_soon(self._calls.append, None)
+        return len(self._calls)
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0, [0, 1, 2]), (3_600, [0, 0, 0])])
+async def test_steps_share_an_iteration_until_its_time_is_used(
+    seconds: int, expected: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(turns, "TURN_SECONDS", seconds)
+    queue, step = TurnQueue(), EarlierCalls()
+    assert await asyncio.gather(*[queue.call(step) for _ in expected]) == expected
+
+
+async def test_a_cancelled_call_is_skipped_and_an_error_reaches_its_caller() -> None:
+    queue, items = TurnQueue(), [1]
+    queue.call(items.pop).cancel()
+    assert await queue.call(items.pop) == 1
+    with pytest.raises(IndexError):
+        await queue.call(items.pop)
+
+
+async def test_transactions_take_turns(cluster: RedisCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns, "TURN_SECONDS", 0)
+    monkeypatch.setattr(COMMANDS[b"dump"], "run", EarlierCalls())
+    clients = [await cluster.connect() for _ in range(2)]
+    for client in clients:
+        await client.pipeline("MULTI", "DUMP a")
+    assert sorted(await asyncio.gather(*[client("EXEC") for client in clients])) == [[0], [1]]
+
+
+@pytest.mark.parametrize("offset", [-1, 0, 1, 7])
+def test_the_parser_pauses_within_a_long_command(offset: int) -> None:
+    command, pauses = [b"a"] * (2 * ARGUMENTS_PER_STEP + 2), []
+    data, parser = encode(command, 2), Parser(1 << 20, lambda: pauses.append(True))
+    cut = data.index(b"$") + ARGUMENTS_PER_STEP * len(encode(b"a", 2)) + offset
+    for part in (data[:cut], data[cut:]):
+        parser.feed(part)
+        assert parser.next_command() is None
+    assert len(pauses) == 1
+    while (parsed := parser.next_command()) is None:
+        assert parser.is_paused
+        parser.is_paused = False
+    assert parsed == command
+
+
+async def test_a_long_command_waits_for_its_turn_and_survives_the_end_of_input(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
+    await redis("PING")
+    [connection] = cluster.servers["n1"]._redis._open
+    count = 3 * ARGUMENTS_PER_STEP
+    connection.data_received(encode(["RPUSH", "a", *["x"] * count], 2) + b"LLEN a\r\n")
+    assert not connection.is_busy
+    assert not connection.transport.is_reading()
+    connection.finish()
+    assert await redis.until_closed() == [count, count]
