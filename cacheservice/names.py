@@ -1,6 +1,6 @@
 """Converts Redis's names, which are any bytes, to keys, fields and members, which are non-empty UTF-8.
 
-UTF-8 stays as it is, with the last two of these exceptions:
+A name stays as it is, with three exceptions:
 
 - A byte XX that is not part of valid UTF-8 becomes the private-use character U+10FFXX (compare PEP 383).
 - A character from U+10FF00 on is escaped byte by byte in the same way, so that no two names collide.

@@ -33,6 +33,8 @@ _HINTS: Final = {
     "Socket closed": _HUNG_UP,
     "the connection was closed": _HUNG_UP,
     "Connection reset by peer": _HUNG_UP,
+    "Broken pipe": _HUNG_UP,
+    "EOF occurred in violation of protocol": _HUNG_UP,
     "breaks the protocol": "this may be the port of another server, not of a node",
 }
 

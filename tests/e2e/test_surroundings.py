@@ -41,12 +41,24 @@ for key in ("exit:a", "exit:b"):
 
 
 @pytest.mark.parametrize("before", ["", CONNECT_AGAIN_AT_EXIT], ids=["closed", "connected"])
-@pytest.mark.parametrize("call", ["cache.set", "cache.write_behind(print).set"])
+@pytest.mark.parametrize(
+    "call",
+    [
+        "lambda key, _, cache=cache: cache.get_or_load(key + ':late', str.encode)",
+        "cache.write_behind(print).set",
+    ],
+    ids=["load", "write_behind"],
+)
 def test_a_call_after_the_end_of_all_threads_is_refused(
     shared_cluster: ProcessCluster, before: str, call: str
 ) -> None:
     done = run(f"{before}{CONNECT}call = {call}{IN_A_FINALIZER}", *shared_cluster.addresses)
     assert "Python is shutting down" in done.stdout, done.stderr
+
+
+def test_a_plain_call_works_after_the_end_of_all_threads(shared_cluster: ProcessCluster) -> None:
+    call = "lambda *item, cache=cache: print(bool(cache.set(*item)))"
+    assert run(f"{CONNECT}call = {call}{IN_A_FINALIZER}", *shared_cluster.addresses).stdout == "True\n"
 
 
 def test_what_is_pending_can_be_written_at_exit(shared_cluster: ProcessCluster) -> None:

@@ -84,7 +84,7 @@ def imported(
 def write_each_kind(client: Any, prefix: str) -> None:
     chosen = random.Random(7)
     values = [*NUMBERS, *(chosen.randbytes(size) for size in SIZES), b"ab" * 500, "007", "-0"]
-    names = [*NUMBERS, "ключ", "\0", "x" * 60]
+    names = [*NUMBERS, "ключ", "\0a", "x" * 60]
     client.hset(f"{prefix}:hash", mapping={f"f{number}": value for number, value in enumerate(values)})
     client.hset(f"{prefix}:names", mapping=dict.fromkeys([*names, "x" * 1_024], ""))
     client.rpush(f"{prefix}:list", *values, *values)
@@ -147,12 +147,12 @@ def test_what_the_cluster_has_is_kept_or_replaced_as_a_whole(
 def test_binary_and_empty_names_are_escaped(
     imported: Importing, cache: SyncClient, server: RedisProcess
 ) -> None:
-    server.client.sadd(b"\xac\xed", b"\xff", "")
+    server.client.sadd(b"\xac\xed", b"\xff", "", "\0")
     server.client.zadd("", {b"\xff": 1, "": 2})
     server.client.hset("hash", b"\xff", b"\xff")
     assert imported() == KeyTally(imported=3)
     assert in_cluster(cache) == {
-        escape(b"\xac\xed"): {escape(b"\xff"), escape(b"")},
+        escape(b"\xac\xed"): {escape(b"\xff"), escape(b""), escape(b"\0")},
         escape(b""): {escape(b"\xff"): 1, escape(b""): 2},
         b"hash": {escape(b"\xff"): b"\xff"},
     }
