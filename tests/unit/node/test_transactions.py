@@ -140,7 +140,7 @@ async def test_compression_change_feed_and_statistics() -> None:
     node = Fixture()
     node.write("a", range(50))
     assert node.is_held_compressed("a:49")
-    listener = Mock()
+    listener = Mock(key_changed=Mock(return_value=None))
     node.shard.changes.listeners.append(listener)
     execute(node.shard, node.clock, transaction("RENAME a:49 a:{a:49}", "HDEL {a:49} field"), 10_000)
     assert [call.args[0] for call in listener.mock_calls] == ["a:49", "a:{a:49}", "{a:49}"]
