@@ -37,6 +37,7 @@ from cacheservice.persistence.blocks import (
 )
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, number_of
+from cacheservice.persistence.threads import in_thread
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ MEMORY_PER_BYTE: Final = 64
 CLOSE_SECONDS: Final = 3.0
 _MAX_JOURNAL_BYTES: Final = 512 << 10
 _UNAVAILABLE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENODEV)
-"""Errors after which a node runs without a log: the volume is full, or cannot map files."""
+"""Errors after which a node keeps its log in memory: the volume is full, or cannot map files."""
 _FIRST_LINE: Final = b"cacheservice intents 1\n"
 _BOOT: Final = slice(24, 64)
 _SNAPSHOT: Final = slice(64, 72)
@@ -183,32 +184,54 @@ class IntentLog:
         self._unrestored_at_start = unrestored()
         data: bytearray | mmap.mmap
         try:
-            data = self._map(outdated)
+            if not outdated.continues_log:
+                path.unlink(missing_ok=True)
+            data = self._map(outdated.content.data)
         except OSError as error:
             if error.errno not in _UNAVAILABLE:
                 raise
             path.unlink(missing_ok=True)
             sync_folder(path.parent)
             _log.error('only entries with journal = "write" will survive a crash: %s: %s', path, error)
-            data = bytearray(MIN_BYTES)
+            data = bytearray(outdated.content.data)
+            data[_BOOT] = _boot()
         self._content = content = _Content(data)
         self.intents = WriteIntents(content.snapshot, content.journal, shard.namespaces, self._compared)
         self._evicted_at_begin = self._evicted_at_snapshot = (0, 0)
         self._has_gap = self._has_gap_since_begin = False
         """Whether the journal lacks changes since the start of the last successful, or begun, snapshot."""
 
-    def _map(self, outdated: OutdatedEntries) -> mmap.mmap:
-        if not outdated.continues_log:
-            self._path.unlink(missing_ok=True)
+    def _map(self, content: bytearray | mmap.mmap) -> mmap.mmap:
         with open(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b") as file:
             # Allocates every block: on a full volume, a store into a hole would raise SIGBUS.
-            file.write(outdated.content.data)
+            file.write(content)
             file.seek(_BOOT.start)
             file.write(_boot())
             file.flush()
             os.fsync(file.fileno())
             sync_folder(self._path.parent)
             return mmap.mmap(file.fileno(), 0)
+
+    async def retry_file(self) -> None:
+        """Moves the log from memory into its file, if the volume has had no room so far."""
+        old = self._content
+        if isinstance(old.data, mmap.mmap):
+            return
+        try:
+            data = await in_thread(self._map, bytearray(len(old.data)))
+        except OSError:
+            with suppress(OSError):
+                await in_thread(self._path.unlink)
+            return
+        start = len(_FIRST_LINE)
+        data[start:] = old.data[start:]
+        new = self._content = _Content(data)
+        if len(old.journal.recording) > 1:  # A flush is running.
+            new.journal.continue_save()
+        data[:start] = _FIRST_LINE  # Last, because it makes the file valid.
+        self.intents = WriteIntents(new.snapshot, new.journal, self._shard.namespaces, self._compared)
+        self._shard.intents = self.intents
+        _log.info("%s could be written; entries will survive a crash again", self._path)
 
     def begin_snapshot(self) -> None:
         self._content.snapshot.begin_save()

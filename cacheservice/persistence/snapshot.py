@@ -371,11 +371,15 @@ class Snapshots:
             _log.error("%s", error)
 
     async def _write(self, node: Node, folder: DataFolder) -> SnapshotInfo:
+        if intent_log := self.restorer.intent_log:
+            await intent_log.retry_file()
+        if self._journal is not None and self.stats.journal.is_failing:
+            await asyncio.shield(self._journal.flush())  # Records that it drops now are in this snapshot.
         began = self._clock.now_ms()
         taken, version = SnapshotTime.of(self._clock), node.shard.next_version()
         begun: list[SnapshotWriter] = []
         dictionaries: dict[str, Dictionary] = {}
-        if intent_log := self.restorer.intent_log:
+        if intent_log:
             intent_log.begin_snapshot()
         try:
             try:

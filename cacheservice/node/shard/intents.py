@@ -111,9 +111,12 @@ class UnsavedChanges:
 
     def begin_save(self) -> None:
         """Starts the second set. A save that fails needs no further call."""
-        spare = self._sets[1 - (self._buffer[0] & 1)]
-        spare.clear()
-        self.recording = [self.current, spare]
+        self.continue_save()
+        self.recording[1].clear()
+
+    def continue_save(self) -> None:
+        """Records in both sets, as the object did whose buffer this one has copied."""
+        self.recording = [self.current, self._sets[1 - (self._buffer[0] & 1)]]
 
     def saved(self) -> None:
         """Forgets the changes before `begin_save`."""

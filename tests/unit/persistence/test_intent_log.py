@@ -6,7 +6,7 @@ import os
 import resource
 import shutil
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -215,6 +215,16 @@ async def test_a_node_without_room_for_the_log_serves_and_restores_nothing(data:
         async with killed(data, "none") as node:
             await save_keys(node)
     assert await restored(data, "none") == []
+
+
+@each_mode
+async def test_the_log_begins_once_the_volume_has_room(data: Path, journal: str) -> None:
+    async with AsyncExitStack() as stack:
+        with limited(resource.RLIMIT_FSIZE, intent_log.MIN_BYTES - 1):
+            node = await stack.enter_async_context(killed(data, journal))
+        await save_keys(node)
+        CHANGES["deleted"](node.node.shard)
+    assert await restored(data, journal) == KEYS[1:]
 
 
 def test_a_save_forgets_only_earlier_changes_and_only_if_it_succeeds() -> None:
