@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import ExitStack
-from os.path import commonprefix
 
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.registry import command, find_local
@@ -167,7 +166,10 @@ async def pubsub_channels(connection: Connection, args: list[bytes]) -> Reply:
 
 @command("pubsub|numsub", -2, "Needs the right to read the channels' common prefix.")
 async def pubsub_numsub(connection: Connection, args: list[bytes]) -> Reply:
-    prefix = commonprefix([_topic(channel) for channel in args[2:]])  # noqa: RUF071 (they are not paths)
+    topics = [_topic(channel) for channel in args[2:]]
+    prefix, last = min(topics, default=""), max(topics, default="")
+    while not last.startswith(prefix):
+        prefix = prefix[:-1]
     counts, _ = await resolve(connection.gateway.count_subscribers(connection.caller, prefix))
     return [item for channel in args[2:] for item in (channel, counts[to_text(channel)])]
 
