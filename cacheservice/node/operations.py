@@ -460,6 +460,16 @@ Result: TypeAlias = Success | CacheServiceError
 """Result of one operation in a batch, or its error."""
 
 
+class GroupMark:
+    """Marks the changes of a message that a replica must store all or none."""
+
+    def __init__(self, version: int, confirmed_below: int) -> None:
+        self.version = version
+        """The version of the group's latest transaction."""
+        self.confirmed_below = confirmed_below
+        """All replicas have the sender's transactions below this version."""
+
+
 WRITE: Final = 0
 """Kind of change: a new entry, or a deletion."""
 ABSENCE: Final = 1
@@ -472,7 +482,7 @@ CHECK: Final = 2
 class Change:
     """A write as it is sent to replicas: the packed entry, or None if the key was deleted."""
 
-    __slots__ = ("_packed", "completions", "delta", "key", "kind", "lease", "patch", "version")
+    __slots__ = ("_packed", "completions", "delta", "group", "key", "kind", "lease", "patch", "version")
 
     def __init__(
         self,
@@ -484,7 +494,10 @@ class Change:
         kind: int = WRITE,
         completions: bytes = b"",
         lease: LeaseState | None = None,
+        group: GroupMark | None = None,
     ) -> None:
+        self.group = group
+        """Set if the key has an unconfirmed transaction; see unconfirmed.py."""
         self.lease = lease
         """The key's load lease on the primary. None ends any lease granted before this change's version."""
         self.completions = completions
@@ -506,6 +519,20 @@ class Change:
 
     def _fields(self) -> list[object]:
         return [self.key, self.version, self._packed, self.patch, self.delta, self.kind]
+
+    def marked(self, group: GroupMark) -> Change:
+        """Returns a copy that belongs to the group, and has no delta."""
+        return Change(
+            self.key,
+            self.version,
+            self._packed,
+            self.patch,
+            None,
+            self.kind,
+            self.completions,
+            self.lease,
+            group,
+        )
 
     def attach(self, completions: bytes) -> None:
         """Adds completion records to the change in both of its forms."""

@@ -910,6 +910,7 @@ class Copies(_message.Message):
     OTHER_POSITIONS_FIELD_NUMBER: _builtins.int
     COMPLETIONS_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of the plain entries."""
@@ -948,6 +949,10 @@ class Copies(_message.Message):
     def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseCopy]:
         """The load leases of some of the keys. Any other entry ends a lease that was granted before its version."""
 
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopyGroup]:
+        """The entries that must be stored all or none, in ascending order."""
+
     def __init__(
         self,
         *,
@@ -960,14 +965,49 @@ class Copies(_message.Message):
         other_positions: _abc.Iterable[_builtins.int] | None = ...,
         completions: _abc.Iterable[_builtins.bytes] | None = ...,
         leases: _abc.Iterable[Global___LeaseCopy] | None = ...,
+        groups: _abc.Iterable[Global___CopyGroup] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Copies: _TypeAlias = Copies  # noqa: Y015
+
+@_typing.final
+class CopyGroup(_message.Message):
+    """Adjacent entries whose keys are linked by transactions that some replica may lack."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    CONFIRMED_BELOW_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    """The position of the first entry in the whole batch, from 0."""
+    end: _builtins.int
+    """The position after the last entry."""
+    version: _builtins.int
+    """The version of the latest of these transactions."""
+    confirmed_below: _builtins.int
+    """All replicas have the sender's transactions below this version."""
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        end: _builtins.int = ...,
+        version: _builtins.int = ...,
+        confirmed_below: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_below", b"confirmed_below", "end", b"end", "start", b"start", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyGroup: _TypeAlias = CopyGroup  # noqa: Y015
 
 @_typing.final
 class LeaseCopy(_message.Message):

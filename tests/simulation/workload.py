@@ -38,7 +38,7 @@ from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import Packed, value_of
 from cacheservice.v1 import collections_pb2 as pb
-from tests.simulation.history import UNKNOWN, Call
+from tests.simulation.history import UNKNOWN, Call, Violation
 from tests.simulation.network import Deadline
 from tests.simulation.virtual_time import now
 from tests.simulation.world import SimNode, World, copy_of
@@ -263,10 +263,23 @@ class TransactionWorkload(Workload):
 
     async def _count(self, key: str) -> None:
         one, twin = f"{{{key}}}", f"{{{key}}}:twin"
-        if self._random.random() < 0.3:
-            await self._request(_transaction(f"INCRBY {one} 0"), "add", 0)
-        else:
-            await self._request(_transaction(f"INCR {one}", f"INCR {twin}"), "add", 1)
+        await asyncio.gather(
+            self._request(_transaction(f"INCR {one}", f"INCR {twin}"), "add", 1),
+            self._request(_transaction(f"INCRBY {one} 0"), "add", 0),
+            self._compare_copies(one, twin),
+        )
+
+    async def _compare_copies(self, *keys: str) -> None:
+        """Looks for a part of a transaction on the nodes that could take over, while its messages travel."""
+        for _ in range(20):
+            await asyncio.sleep(self._world.network.max_delay_ms / 5_000)
+            for name, host in self._world.nodes.items():
+                node = host.node
+                if node.ownership.is_serving() and name in node.ownership.holders(keys[0]).in_sync:
+                    stored = [node.shard.store.peek(key, node.now_ms()) for key in keys]
+                    values = [int(value_of(cast("Packed | None", each)) or 0) for each in stored]
+                    if len(set(values)) > 1:
+                        self._world.bugs.append(Violation(f"torn on {name} at {now():.3f}: {keys} {values}"))
 
 
 def _transaction(*commands: str) -> Transaction:

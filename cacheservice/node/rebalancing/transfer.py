@@ -96,8 +96,11 @@ class Transfer:
         *,
         if_room: bool,
     ) -> None:
-        for batch, size in outgoing:
+        for planned, size in outgoing:
             await self._pace(size)
+            batch = self._without_groups(planned)
+            if not batch:
+                continue
             keys, held = [change.key for change in batch], [change.version for change in batch]
             try:
                 held = await self._transport.hand_over(
@@ -127,6 +130,16 @@ class Transfer:
             self.accepted += len(held) - held.count(0)
             if 0 in held:
                 refused += [key for key, version in zip(keys, held, strict=True) if not version]
+
+    def _without_groups(self, changes: list[Change]) -> list[Change]:
+        """Leaves the keys of unconfirmed transactions to hints, which are sent with their whole groups."""
+        unconfirmed = self._shard.unconfirmed.by_key
+        if not unconfirmed:
+            return changes
+        for change in changes:
+            if change.key in unconfirmed:
+                self._add_hint(change.key)
+        return [change for change in changes if change.key not in unconfirmed]
 
     async def _pace(self, size: int) -> None:
         """Waits until `size` more bytes may be sent."""

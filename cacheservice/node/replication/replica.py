@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import groupby
 
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.agreement import Agreement
@@ -69,17 +70,34 @@ class Replica:
                     self._spare_replicas.make_room(key, size)
         if ownership.is_minority:
             self._replicator.record_forked(changes)
-        if not ownership.is_stable and self._has_offers():
-            versions = [self._merge_or_postpone(change) for change in changes]
+        if any(change.group is not None for change in changes):
+            runs = groupby(changes, lambda change: change.group)
+            versions = [version for _, run in runs for version in self._merge_group(list(run), sender)]
         else:
-            self._discard_unacknowledged(changes)
-            versions = transactions.merge(self._shard, changes)
+            versions = self._merge(changes)
         for row, change in enumerate(changes):
             if change.kind == CHECK and change.version < versions[row] < ownership.first_version:
                 versions[row] = 0  # Asks for the whole entry, which will replace the one here.
         if journal is None or not journal.needs_sync(keys):
             return versions
         return journal.wait_durable(versions, timeout_ms, partial(_skip_not_durable, journal, keys))
+
+    def _merge(self, changes: Sequence[Change]) -> list[int]:
+        if not self._ownership.is_stable and self._has_offers():
+            return [self._merge_or_postpone(change) for change in changes]
+        self._discard_unacknowledged(changes)
+        return self._shard.merge_many(changes)
+
+    def _merge_group(self, changes: list[Change], sender: str) -> list[int]:
+        """Merges changes with the same mark: all or none, if they have one and this node may take over."""
+        mark, in_sync = changes[0].group, self._ownership.holders(changes[0].key).in_sync
+        if mark is None or self._node_id not in in_sync:
+            return self._merge(changes)
+        if self._node_id != in_sync[-1]:
+            keys = [change.key for change in changes]
+            self._shard.unconfirmed.receive(sender, mark.version, keys, mark.confirmed_below)
+        self._discard_unacknowledged(changes)
+        return transactions.merge(self._shard, changes)
 
     def _merge_or_postpone(self, change: Change) -> int:
         """Keeps a state from an earlier term from replacing a write that this node has yet to offer.

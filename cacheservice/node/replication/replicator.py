@@ -18,10 +18,12 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import CHECK, Change, bytes_in
+from cacheservice.node.operations import CHECK, Change, GroupMark, bytes_in
 from cacheservice.node.replication.hints import Hints
+from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.unconfirmed import Group
 
 Acks: TypeAlias = list[int | CacheServiceError]
 """For each change, the number of nodes that hold it, or the reason why it must not be acknowledged."""
@@ -34,13 +36,24 @@ MIN_CHECK_MS: Final = 10
 """Minimum time between two searches for late writes."""
 
 
+class _Groups:
+    """The groups that a write carries, each with its rows, and the rounds of messages that remain."""
+
+    def __init__(self, rows: dict[Group, list[int]], rounds: list[dict[str, list[int]]]) -> None:
+        self.rows = rows
+        self.rounds = rounds
+
+
 class _Write:
     """Changes that wait for their replicas."""
 
     def __init__(self, changes: Sequence[Change], began: int, late_at: int, deadline: int) -> None:
         self.changes = changes
         self.original = changes
-        """The changes as they were made. `changes` has the keys' later states once the term has changed."""
+        """The changes as they were made. `changes` may have later states, and the other keys of groups."""
+        self.groups: _Groups | None = None
+        self.must_restart = False
+        """Whether a replica needs the present state of a key that may only travel with its group."""
         self.size = bytes_in(changes)
         self.began = began
         self.late_at = late_at
@@ -56,6 +69,7 @@ class Replicator:
     """Sends a primary's changes to its replicas, in one request per replica.
 
     A change with a `delta` is sent in that form first, and as a whole to replicas that cannot use it.
+    A key with an unconfirmed transaction is only sent with its whole group; see unconfirmed.py.
     """
 
     def __init__(
@@ -122,34 +136,108 @@ class Replicator:
 
     def term_began(self, is_unbroken: bool) -> None:
         """Sends the waiting writes to their new replicas, or fails them if another node has taken over."""
+        self._shard.unconfirmed.term_began(self._primary_to_follow)
+        for key in self._shard.unconfirmed.by_key:
+            self.hints.add(key)
         for write in list(self._writes):
-            changes = list(write.changes)
-            for row, change in enumerate(changes):
-                if is_unbroken and self._ownership.is_primary(change.key):
-                    # The key may have been written again since, and that state includes this write.
-                    changes[row] = self._shard.confirmation(change.key)
-                    if isinstance(write.acks[row], int):
-                        write.acks[row] = 1
-                else:
-                    self._fail(write, row, NotReady("another node has taken over the key"))
-            write.changes = changes
-            self._start(write)
+            self._restart(write, is_unbroken)
+
+    def _primary_to_follow(self, key: str) -> str | None:
+        """Returns the key's primary, empty if it has none; None if this node cannot succeed it."""
+        ownership = self._ownership
+        primary = ownership.holders(key).primary
+        is_in_line = not primary or ownership.is_primary(key) or ownership.has_missed_no_write(key)
+        return primary if is_in_line else None
+
+    def _restart(self, write: _Write, is_unbroken: bool) -> None:
+        changes = list(write.original)
+        for row, change in enumerate(changes):
+            if is_unbroken and self._ownership.is_primary(change.key):
+                # The key may have been written again since, and that state includes this write.
+                changes[row] = self._shard.confirmation(change.key)
+                if isinstance(write.acks[row], int):
+                    write.acks[row] = 1
+            else:
+                self._fail(write, row, NotReady("another node has taken over the key"))
+        write.changes, write.acks = changes, write.acks[: len(changes)]
+        write.groups, write.must_restart = None, False
+        self._start(write)
 
     def _start(self, write: _Write) -> None:
         by_node: dict[str, list[int]] = {}
+        grouped: dict[str, list[int]] = {}
+        unconfirmed = self._shard.unconfirmed.by_key
         for row, change in enumerate(write.changes):
             if isinstance(write.acks[row], int):
                 holders = self._ownership.holders(change.key)
-                for node_id in holders.replicas:
-                    by_node.setdefault(node_id, []).append(row)
+                if unconfirmed and change.key in unconfirmed:
+                    grouped.setdefault(change.key, []).append(row)
+                else:
+                    for node_id in holders.replicas:
+                        by_node.setdefault(node_id, []).append(row)
                 if holders.needs_hint:
                     self.failures += 1
                     self.hints.add(change.key)
+        if grouped:
+            groups = self._complete_groups(write, grouped)
+            schedule = Schedule(write.changes, by_node, self._shard.max_response_bytes)
+            for group, rows in groups.items():
+                schedule.add_group(rows, self._ownership.holders(group.keys[0]))
+            by_node, write.groups = schedule.rounds[0], _Groups(groups, schedule.rounds[1:])
+        self._send_round(write, by_node)
+
+    def _complete_groups(self, write: _Write, rows_by_key: dict[str, list[int]]) -> dict[Group, list[int]]:
+        """Adds the other keys of these keys' groups to the write. Returns the rows of each group."""
+        unconfirmed, changes = self._shard.unconfirmed, list(write.changes)
+        groups: dict[Group, list[int]] = {}
+        for first in list(rows_by_key):
+            if first not in rows_by_key:
+                continue
+            group = unconfirmed.group_of(first)
+            mark, rows = GroupMark(max(group.versions), unconfirmed.oldest()), []
+            for key in group.keys:
+                own = rows_by_key.pop(key, [len(changes)])
+                if own[0] == len(changes):
+                    changes.append(self._shard.state_of(key))
+                    write.acks.append(1)
+                for row in own:
+                    # A replica may be unable to use a delta, so each key's last change goes as a whole.
+                    change = changes[row]
+                    changes[row] = (change if row == own[-1] else change.delta or change).marked(mark)
+                rows += own
+            groups[group] = sorted(rows)
+        write.changes = changes
+        return groups
+
+    def _send_round(self, write: _Write, by_node: dict[str, list[int]]) -> None:
         write.requests = {}
         for node_id, rows in by_node.items():
             self._send(write, node_id, rows, [write.changes[row].delta or write.changes[row] for row in rows])
         if not by_node:
+            self._end_round(write)
+
+    def _end_round(self, write: _Write) -> None:
+        groups = write.groups
+        if groups is not None:
+            self._settle_groups(write, groups)
+        if groups is not None and groups.rounds:
+            planned = groups.rounds.pop(0).items()
+            left = {node: [row for row in rows if isinstance(write.acks[row], int)] for node, rows in planned}
+            self._send_round(write, {node: rows for node, rows in left.items() if rows})
+        elif write.must_restart:
+            self._restart(write, True)
+        else:
             self._finish(write)
+
+    def _settle_groups(self, write: _Write, groups: _Groups) -> None:
+        """Fails the groups of which a row has failed. After the last round, the others are confirmed."""
+        for group, rows in list(groups.rows.items()):
+            errors = [ack for ack in [write.acks[row] for row in rows] if not isinstance(ack, int)]
+            if errors:
+                for row in groups.rows.pop(group):
+                    self._fail(write, row, errors[0])
+            elif not groups.rounds:
+                self._shard.unconfirmed.confirm(group)
 
     def _send(self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]) -> None:
         term = self._ownership.term
@@ -188,32 +276,39 @@ class Replicator:
         again: list[int] = []
         for position, row in enumerate(rows):
             change, version, count = changes[position], versions[position], write.acks[row]
-            if change.lease is not None and self._shard.leases.has_ended(change.key, change.lease):
+            has_ended = change.lease is not None and self._shard.leases.has_ended(change.key, change.lease)
+            if has_ended:
                 again.append(row)
-            elif version >= change.version:
-                if isinstance(count, int):
+            if version >= change.version:
+                if isinstance(count, int) and not has_ended:
                     write.acks[row] = count + 1
             elif version == NOT_DURABLE:
                 self._fail(write, row, NotOnDisk(f"written, but not to the disk of {node_id}"))
             elif change.patch is not None or change.kind == CHECK:
-                again.append(row)
+                if not has_ended:
+                    again.append(row)
             elif self._ownership.is_strict(change.key):
                 self._refused_strict(write, row, node_id)
             else:
                 # The replica has dropped its older entry, as if it had evicted the new one.
                 self.failures += 1
+        if again and any(write.changes[row].key in self._shard.unconfirmed.by_key for row in again):
+            write.must_restart, again = True, []
         if again:
             self._send(write, node_id, again, [self._shard.state_of(write.changes[row].key) for row in again])
         elif not write.requests:
-            self._finish(write)
+            self._end_round(write)
 
     def _refused_strict(self, write: _Write, row: int, node_id: str) -> None:
         """Fails a strict change for which a replica has no room, unless it need only confirm the term.
 
         That holds for reads if the replica is not in sync. The hint keeps it from counting as in sync.
         """
-        key, delta = write.changes[row].key, write.original[row].delta
-        if delta is not None and delta.kind == CHECK and node_id not in self._ownership.holders(key).in_sync:
+        key, is_needed = write.changes[row].key, False
+        if row < len(write.original):
+            delta = write.original[row].delta
+            is_needed = delta is None or delta.kind != CHECK
+        if not is_needed and node_id not in self._ownership.holders(key).in_sync:
             self.hints.add(key)
         else:
             reason = f"{node_id} has no room for {format_key(key)}: delete entries, or raise max_memory"
@@ -234,6 +329,8 @@ class Replicator:
                     self.forked.add(change.key, write.began)
         if write.waits is not None:
             write.waits.end(REPLICAS)
+        if write.groups is not None:
+            del write.acks[len(write.original) :]
         if not write.done.done():
             write.done.set_result(write.acks)
 

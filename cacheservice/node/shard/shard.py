@@ -83,6 +83,7 @@ from cacheservice.node.shard.stats.hot_keys import HOT_MS, HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters
 from cacheservice.node.shard.tombstones import Fence, Fences, Tombstones
+from cacheservice.node.shard.unconfirmed import Unconfirmed
 from cacheservice.store import (
     VIEWED_BYTES,
     CompressedEntry,
@@ -148,6 +149,7 @@ class Shard:
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
         self.completions = Completions(clock.now_ms(), self.budgets)
+        self.unconfirmed = Unconfirmed(node_id)
         self.changes = ChangeFeed()
         self.journal: Journal | None = None
         """Buffers the shard's changes for the disk; None unless a namespace has a journal."""

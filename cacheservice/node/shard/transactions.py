@@ -1,13 +1,11 @@
 """Executes transactions on their primary: runs the function, and then stores all of its writes or none.
 
-The changes of a transaction are adjacent, share one version, and reach each replica in one message. Each key
+The changes of a transaction share one version, and are replicated together (see unconfirmed.py). Each key
 gets a completion record, so a retry is executed only if no key may have seen an earlier attempt.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import groupby
 from typing import Final
 
 from cacheservice.clock import Clock
@@ -35,6 +33,8 @@ def execute(shard: Shard, clock: Clock, operation: Transaction, room: int) -> tu
         if result_bytes(operation, recorded) > room:
             raise too_large()
         return recorded, [shard.confirmation(key) for key in operation.keys]
+    if len(operation.writes) > 1:
+        shard.unconfirmed.check_room()
     result = TransactionResult(operation.run(keyspace))
     size = result.size + sum([ROW_BYTES + len(key) + len(item.data) for key, item in keyspace.staged.items()])
     if size > room:
@@ -42,30 +42,23 @@ def execute(shard: Shard, clock: Clock, operation: Transaction, room: int) -> tu
     return result, _commit(shard, operation, keyspace, result) if operation.writes else []
 
 
-def merge(shard: Shard, changes: Sequence[Change]) -> list[int]:
-    """Merges changes on a replica like `Shard.merge_many`, but those of one transaction all or none.
+def merge(shard: Shard, group: list[Change]) -> list[int]:
+    """Merges the changes of a group on a replica like `Shard.merge_many`, but all or none.
 
     Outside strict namespaces, an entry that does not fit counts as stored and then evicted.
     """
-    if not (shard.has_strict or shard.journal) or len({each.version for each in changes}) == len(changes):
-        return shard.merge_many(changes)
-    versions: list[int] = []
-    for _, adjacent in groupby(changes, lambda each: each.version):
-        group = list(adjacent)
-        keys = list({each.key: None for each in group if not each.kind})
-        if len(keys) > 1 and shard.namespaces.of(keys[0]).is_strict and not _fits(shard, group):
-            versions += [0] * len(group)
-            continue
-        versions += shard.merge_many(group)
-        if len(keys) > 1 and shard.journal is not None:
-            shard.journal.keep_together(keys)
+    if shard.namespaces.of(group[0].key).is_strict and not _fits(shard, group):
+        return [0] * len(group)
+    versions = shard.merge_many(group)
+    if shard.journal is not None:
+        shard.journal.keep_together([each.key for each in group])
     return versions
 
 
 def _fits(shard: Shard, changes: list[Change]) -> bool:
     entries = [(each.key, each.packed) for each in changes if not shard.holds(each.key, each.version)]
     try:
-        shard.make_room({key: packed for key, packed in entries if packed is not None})
+        shard.make_room({key: packed for key, packed in dict(entries).items() if packed is not None})
     except ResourceExhausted:
         return False
     return True
@@ -102,6 +95,9 @@ def _commit(
         key: _packed(item, version, keyspace) for key, item in staged.items() if item.kind or item.data
     }
     shard.check_room(entries)
+    if staged and len(operation.writes) > 1 and shard.makes_deltas:
+        # A write may have changed nothing only because of an earlier one, which a replica lacks.
+        shard.unconfirmed.add(version, list(operation.writes))
     changes: list[Change] = []
     for key in [*staged, *[key for key in operation.keys if key not in staged]]:
         if key in entries:

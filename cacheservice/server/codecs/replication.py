@@ -15,7 +15,7 @@ from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictiona
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Patch
-from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, LeaseState
+from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark, LeaseState
 from cacheservice.node.shard.leases import MAX_EARLIER_TOKENS, version_in
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import are_between, are_no_longer, are_plain, dictionaries_in, listed
@@ -53,6 +53,12 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
     fresh = dead_before(now + 1)
     entries = Change.whole_entries(changes)
     for position, change in enumerate(changes):
+        if (group := change.group) is not None:
+            if not position or changes[position - 1].group is not group:
+                message.groups.add(
+                    start=position, version=group.version, confirmed_below=group.confirmed_below
+                )
+            message.groups[-1].end = position + 1
         if (lease := change.lease) is not None:
             message.leases.add(
                 position=position, version=lease.version, tokens=lease.tokens, left_ms=lease.left_ms
@@ -97,7 +103,24 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
         change = changes[lease.position]
         if change is not None:
             change.lease = state
+    if batch.groups:
+        _mark_groups(changes, listed(batch.groups))
     return changes
+
+
+def _mark_groups(changes: list[Change | None], groups: list[peer_pb2.CopyGroup]) -> None:
+    """Marks the changes of each group, or rejects them all if one is rejected."""
+    end = 0
+    for group in groups:
+        if not end <= group.start < group.end <= len(changes):
+            bound = f"ascending ranges within 0 to {len(changes)}"
+            raise InvalidArgument.of("copies.groups", bound, f"{group.start} to {group.end}")
+        start, end, mark = group.start, group.end, GroupMark(group.version, group.confirmed_below)
+        valid = [change for change in changes[start:end] if change is not None]
+        for change in valid:
+            change.group = mark
+        if len(valid) < end - start:
+            changes[start:end] = [None] * (end - start)
 
 
 def rejected(batch: peer_pb2.Copies, changes: Sequence[Change | None]) -> list[tuple[str, int]]:
@@ -295,6 +318,7 @@ class ReplicaCompressor:
                     stored.as_sent(),
                     completions=change.completions,
                     lease=change.lease,
+                    group=change.group,
                 )
                 positions.append(position)
         message.positions.extend(positions)
@@ -377,4 +401,11 @@ class ReplicaDecompressor:
             _log.warning("rejected a replicated entry that is compressed: %r", error)
             return None
         stored = CompressedEntry.of(Packed(packed[:start] + value), compressed, dictionary)
-        return Change(change.key, change.version, stored, completions=change.completions, lease=change.lease)
+        return Change(
+            change.key,
+            change.version,
+            stored,
+            completions=change.completions,
+            lease=change.lease,
+            group=change.group,
+        )

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.operations import Change
+from cacheservice.node.operations import Change, GroupMark
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_AGE_MS, MAX_VERSION, Bounds
 from cacheservice.store import Entry
@@ -80,6 +80,17 @@ def plain(number: int, value: bytes = b"v") -> Change:
     return Change.of(f"k{number}", Entry(value, number, NOW))
 
 
+def test_a_group_arrives_or_is_rejected_as_a_whole() -> None:
+    good, bad = GroupMark(3, 2), GroupMark(5, 2)
+    some = [plain(1), plain(2).marked(good), Change("k3", 3, None, group=good)]
+    message = sent([*some, plain(4).marked(bad), plain(5, bytes(65)).marked(bad)])
+    arrived = replication.from_proto(message, NOW, BOUNDS)
+    assert arrived == [*some, None, None]
+    alone, first, second = (each.group for each in arrived if each)
+    assert first is not None
+    assert (alone, second, first.version, first.confirmed_below) == (None, first, 3, 2)
+
+
 def test_plain_entries_are_columns_without_what_all_lack() -> None:
     message = sent([plain(1), plain(2)])
     assert (list(message.keys), list(message.versions), len(message.others)) == (["k1", "k2"], [1, 2], 0)
@@ -110,6 +121,7 @@ def test_a_copy_out_of_bounds_is_left_out_and_the_others_are_taken(
         (peer_pb2.Copies(keys=["a"], values=[b"v"]), "copies.versions"),
         (peer_pb2.Copies(keys=["a"], versions=[1]), "copies.values"),
         (peer_pb2.Copies(keys=["a"], versions=[1], values=[b"v"], ttl_ms=[1, 2]), "copies.ttl_ms"),
+        (peer_pb2.Copies(groups=[peer_pb2.CopyGroup(end=1)]), "copies.groups"),
         (peer_pb2.Copies(versions=[1]), "copies.versions"),
         (peer_pb2.Copies(others=[OTHER]), "copies.other_positions"),
         (peer_pb2.Copies(others=[OTHER], other_positions=[1]), "copies.other_positions"),

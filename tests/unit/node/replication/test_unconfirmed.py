@@ -1,0 +1,127 @@
+"""A transaction whose messages are lost survives as a whole or not at all, whichever replica takes over."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import pytest
+
+from cacheservice.errors import Overloaded
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Change
+from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.ring import Ring, RingMember
+from tests.unit.node.cluster import Cluster, keys_owned_by
+from tests.unit.node.test_transactions import STRICT, run
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+RING = Ring([RingMember(f"n{number}") for number in range(1, 6)])
+A, B, C = (f"{{{keys_owned_by('n2', 'n3', 'n4', ring=RING)[0]}}}{name}" for name in "abc")
+
+
+class LossyCluster(Cluster):
+    """The keys are held by n2, n3 and, if strict, n4. Replication to the nodes in `deaf` is lost."""
+
+    deaf: Sequence[str] = ()
+
+    async def prepare(self, *deaf: str) -> LossyCluster:
+        """Sets all keys to 0, and then A and B to 1, in a transaction that the `deaf` nodes miss."""
+        await self.start()
+        for node in self.nodes.values():
+            vars(node.transport)["replicate"] = partial(self._replicate, node.transport.replicate)
+        await run(self, f"MSET {A} 0 {B} 0 {C} 0")
+        await self.begin(f"MSET {A} 1 {B} 1", deaf=deaf)
+        return self
+
+    async def begin(self, commands: str, deaf: Sequence[str] = ()) -> None:
+        self.deaf = deaf
+        self.nodes["n2"].coordinator.spawn(run(self, *commands.split(";"), via="n2"))
+        await asyncio.sleep(0.01)
+        self.deaf = ()
+
+    async def _replicate(self, send: Callable[..., Any], to: str, changes: list[Change], **more: int) -> Any:
+        if to in self.deaf:
+            await asyncio.sleep(more["timeout_ms"] / 1_000)
+            raise PeerUnreachable(to, "timed out", maybe_executed=True)
+        return await send(to, changes, **more)
+
+
+@pytest.mark.parametrize("namespaces", [Namespaces(), STRICT], ids=["default", "strict"])
+@pytest.mark.parametrize("later", [f"INCRBY {A} 0", f"SETNX {A} 5", f"MSET {A} 1 {C} 1"])
+async def test_a_later_operation_brings_the_whole_transaction(namespaces: Namespaces, later: str) -> None:
+    cluster = await LossyCluster(RING, namespaces).prepare("n3")
+    await cluster.begin(later)
+    cluster.crash("n2")
+    assert await cluster.values("n1", [A, B]) == [b"1", b"1"]
+
+
+async def test_a_hint_brings_all_linked_transactions() -> None:
+    cluster = await LossyCluster(RING).prepare("n3")
+    await cluster.begin(f"MSET {B} 2 {C} 2", deaf=["n3"])
+    cluster.nodes["n2"].hinted_handoff.take_over([A])
+    await cluster.nodes["n2"].hinted_handoff.deliver()
+    cluster.crash("n2")
+    assert await cluster.values("n1", [A, B, C]) == [b"1", b"2", b"2"]
+
+
+async def test_a_copy_of_hot_entries_brings_no_part() -> None:
+    cluster = await LossyCluster(RING).prepare("n3")
+    node = cluster.nodes["n2"]
+    await node.hot_replicas._transfer.send("n3", [node.shard.state_of(A)], node.ownership.term, if_room=False)
+    cluster.crash("n2")
+    assert await cluster.values("n1", [A, B]) == [b"0", b"0"]
+
+
+async def test_a_write_that_changes_nothing_is_part_of_the_transaction() -> None:
+    cluster = await LossyCluster(RING).prepare()
+    await cluster.begin(f"SADD {A}set x", deaf=["n3"])
+    cluster.response_ms = 100
+    await cluster.begin(f"SADD {A}set x; INCR {B}")
+    cluster.crash("n2")
+    assert await run(cluster, f"SCARD {A}set", f"GET {B}") == [":1", "2"]
+
+
+async def test_a_patch_without_its_base_leaves_no_part() -> None:
+    cluster = await LossyCluster(RING).prepare()
+    await run(cluster, f"DEL {A}", f"RPUSH {A} {'x' * 500}")
+    await cluster.begin(f"RENAME {A} {B}", deaf=["n3"])
+    cluster.response_ms = 100
+    await cluster.begin(f"RPUSH {B} y")
+    cluster.crash("n2")
+    assert await run(cluster, f"LLEN {A}", f"LLEN {B}") == [":0", ":2"]
+
+
+@pytest.mark.parametrize(("deaf", "value"), [("n3", b"0"), ("n4", b"1")])
+async def test_two_takeovers_with_three_copies(deaf: str, value: bytes) -> None:
+    cluster = await LossyCluster(RING, STRICT).prepare(deaf)
+    cluster.crash("n2")
+    assert await cluster.values("n1", [A]) == [value]
+    cluster.crash("n3")
+    assert await cluster.values("n1", [A, B]) == [value, value]
+
+
+async def test_confirmed_transactions_are_forgotten() -> None:
+    cluster = await LossyCluster(RING, STRICT).prepare("n4")
+    await asyncio.sleep(3)
+    cluster.requests.clear()
+    await run(cluster, f"INCR {A}", via="n2")
+    assert cluster.calls == [("n2", "n3", 1), ("n2", "n4", 1)]
+    await run(cluster, f"MSET {B} 2 {C} 2")
+    await cluster.exclude("n2")
+    assert cluster.nodes["n3"].shard.unconfirmed.by_key.keys() == {B, C}
+
+
+async def test_messages_and_memory_are_bounded() -> None:
+    cluster = await LossyCluster(RING).prepare("n3")
+    shard = cluster.nodes["n2"].shard
+    shard.max_response_bytes = 3_000
+    await cluster.begin(f"SETRANGE {A} 2000 x", deaf=["n3"])
+    cluster.requests.clear()
+    assert await run(cluster, f"SETRANGE {B} 2000 x", via="n2") == [":2001"]
+    assert cluster.calls == [("n2", "n3", 1)] * 2
+    shard.unconfirmed.add(shard.next_version(), ["x" * (16 << 20)])
+    assert isinstance(await run(cluster, f"MSET {A} 2 {B} 2"), Overloaded)
