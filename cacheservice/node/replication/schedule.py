@@ -16,13 +16,14 @@ class Schedule:
         """`first` has the rows of `changes` that belong to no group, by replica."""
         self.rounds = [first]
         self._sizes = [len(change.key) + (change.delta or change).size for change in changes]
+        self._changes = changes
         self._max_bytes = max_bytes
         self._bytes = {(0, node_id): self._size(rows) for node_id, rows in first.items()}
 
     def add_group(self, rows: list[int], holders: Holders) -> None:
         """Sends the rows together, and to each replica that may take over only after its predecessor."""
+        earliest = 0
         for part in self._parts(rows):
-            earliest = 0
             for node_id in holders.in_sync[1:]:
                 earliest = self._add(part, node_id, earliest) + 1
             for node_id in holders.replicas:
@@ -30,10 +31,17 @@ class Schedule:
                     self._add(part, node_id, 0)
 
     def _parts(self, rows: list[int]) -> list[list[int]]:
-        """Splits a group that exceeds one message. What a single transaction has changed always fits."""
+        """Splits a group that exceeds one message, because a batch has changed its keys repeatedly.
+
+        The last change of each key goes first. `Unconfirmed.check_group` ensures that these fit together.
+        """
+        if self._fits(len(rows), self._size(rows)):
+            return [rows]
+        last = {self._changes[row].key: row for row in rows}
+        superseded = [row for row in rows if row != last[self._changes[row].key]]
         parts: list[list[int]] = []
         size = 0
-        for row in rows:
+        for row in [*last.values(), *superseded]:
             size += self._sizes[row]
             if not parts or not self._fits(len(parts[-1]) + 1, size):
                 parts.append([])

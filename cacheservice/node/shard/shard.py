@@ -149,7 +149,7 @@ class Shard:
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
         self.completions = Completions(clock.now_ms(), self.budgets)
-        self.unconfirmed = Unconfirmed(node_id)
+        self.unconfirmed = Unconfirmed(node_id, self.stored_bytes)
         self.changes = ChangeFeed()
         self.journal: Journal | None = None
         """Buffers the shard's changes for the disk; None unless a namespace has a journal."""
@@ -348,7 +348,7 @@ class Shard:
             version = versions[row]
             packed = pack(self._entry(key, value, version, now, ttl_ms, stale_ms))
             try:
-                self.check_headroom(key, packed)
+                self.check_write(key, packed)
                 stored = self.put(key, version, packed, False)
             except ResourceExhausted as error:
                 errors[row] = error.without_traceback()
@@ -657,8 +657,19 @@ class Shard:
     def _write(self, key: str, entry: Entry, value: Value = b"") -> Change:
         """Stores the entry, and returns the change to replicate. Passing `value` separately saves a copy."""
         packed = Packed(pack(entry) + value)
-        self.check_headroom(key, packed)
+        self.check_write(key, packed)
         return Change(key, entry.version, self.put(key, entry.version, packed))
+
+    def stored_bytes(self, key: str) -> int:
+        """Returns the uncompressed size of the key's entry; 0 if there is none."""
+        change = self.change(key)
+        return 0 if change is None else change.size
+
+    def check_write(self, key: str, packed: Packed) -> None:
+        """Raises ResourceExhausted unless a client may write the entry outside a transaction."""
+        if key in self.unconfirmed.by_key and len(packed) > self.stored_bytes(key):
+            self.unconfirmed.check_group({key: len(packed)}, self.max_response_bytes)
+        self.check_headroom(key, packed)
 
     def check_room(self, entries: dict[str, Packed]) -> None:
         """Raises ResourceExhausted unless a client may write the entries. A lone entry may still fail."""
@@ -1003,6 +1014,8 @@ class Shard:
         compression = self.compression
         stored = compression.compress(key, packed, sent) if compression.is_on else packed
         self.store.set(key, stored, cold)
+        if key in self.unconfirmed.by_key:
+            self.unconfirmed.stored(key, len(packed))
         # The key has a value again, so its tombstone and a lease to load it are obsolete.
         if self.tombstones.may_exist:
             self.tombstones.forget(key)
@@ -1179,7 +1192,7 @@ class Collections:
             packed = Packed(edit.value(head))
         if content_bytes > len(stored.packed) - stored.start or not stored.entry_version:
             # Request ids alone may use the headroom, so that a full queue can be drained.
-            self._shard.check_headroom(key, packed)
+            self._shard.check_write(key, packed)
         self._shard.put(key, version, packed)
         change = Change(key, version, packed)
         if stored.entry_version and self._shard.makes_deltas:

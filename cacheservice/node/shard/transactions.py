@@ -94,6 +94,10 @@ def _commit(
     entries = {
         key: _packed(item, version, keyspace) for key, item in staged.items() if item.kind or item.data
     }
+    if staged and shard.unconfirmed.by_key:
+        sizes = {key: shard.stored_bytes(key) for key in operation.writes if key not in staged}
+        sizes.update({key: len(entries[key]) if key in entries else 0 for key in staged})
+        shard.unconfirmed.check_group(sizes, shard.max_response_bytes)
     shard.check_room(entries)
     if staged and len(operation.writes) > 1 and shard.makes_deltas:
         # A write may have changed nothing only because of an earlier one, which a replica lacks.

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.errors import Overloaded
+from cacheservice.limits import MAX_BATCH
 from cacheservice.node.budgets import text_bytes
 
 MAX_UNCONFIRMED_BYTES: Final = 16 << 20
@@ -31,10 +32,15 @@ class Group:
 class Unconfirmed:
     """The keys of a node's unconfirmed transactions. A transaction is identified by its version."""
 
-    def __init__(self, node_id: str) -> None:
+    def __init__(self, node_id: str, stored_bytes: Callable[[str], int]) -> None:
+        """`stored_bytes` returns the uncompressed size of a key's entry."""
         self.by_key: dict[str, dict[int, None]] = {}
         """The transactions on each key whose primary is this node."""
         self._node_id = node_id
+        self._stored_bytes = stored_bytes
+        self._sizes: dict[str, int] = {}
+        """For each key in `by_key`, an upper bound of its bytes in a message."""
+        self._total_size = 0
         self._own: dict[int, list[str]] = {}
         self._own_bytes = 0
         self._received: dict[str, dict[int, list[str]]] = {}
@@ -46,6 +52,21 @@ class Unconfirmed:
         if self._own_bytes >= MAX_UNCONFIRMED_BYTES:
             raise Overloaded("too many transactions wait for replicas", resource="unconfirmed transactions")
 
+    def check_group(self, sizes: dict[str, int], max_bytes: int) -> None:
+        """Raises Overloaded if writing entries of these sizes would grow a group beyond one message."""
+        size = sum([len(key) + each for key, each in sizes.items()])
+        if self._total_size + size <= max_bytes and len(self.by_key) + len(sizes) <= MAX_BATCH:
+            return
+        linked = self.group_of(*[key for key in sizes if key in self.by_key]).keys
+        others = [len(key) + self._stored_bytes(key) for key in linked if key not in sizes]
+        if others and (size + sum(others) > max_bytes or len(sizes) + len(others) > MAX_BATCH):
+            raise Overloaded("large transactions wait for replicas", resource="unconfirmed transactions")
+
+    def stored(self, key: str, size: int) -> None:
+        """Records the size of the entry of a key in `by_key`."""
+        self._total_size += len(key) + size - self._sizes.get(key, 0)
+        self._sizes[key] = len(key) + size
+
     def add(self, version: int, keys: list[str]) -> None:
         """Records a transaction on its primary. Versions must ascend."""
         while version in self._own:  # Two former primaries have used the same version.
@@ -54,15 +75,16 @@ class Unconfirmed:
         self._own_bytes += _size(keys)
         for key in keys:
             self.by_key.setdefault(key, {})[version] = None
+            self.stored(key, self._stored_bytes(key))
 
     def oldest(self) -> int:
         """Returns the version below which all of this primary's transactions are confirmed; 0 if all are."""
         return next(iter(self._own), 0)
 
-    def group_of(self, key: str) -> Group:
-        """Returns the group of a key in `by_key`."""
+    def group_of(self, *first: str) -> Group:
+        """Returns the union of the groups of keys in `by_key`."""
         versions: set[int] = set()
-        keys, pending = {key: None}, [key]
+        keys, pending = dict.fromkeys(first), list(first)
         while pending:
             for version in self.by_key[pending.pop()]:
                 if version not in versions:
@@ -81,6 +103,7 @@ class Unconfirmed:
                 del self.by_key[key][version]
                 if not self.by_key[key]:
                     del self.by_key[key]
+                    self._total_size -= self._sizes.pop(key)
 
     def receive(self, primary: str, version: int, keys: list[str], confirmed_below: int) -> None:
         """Records a group on a replica, by its latest `version`. `confirmed_below` is the primary's `oldest`.
@@ -103,8 +126,8 @@ class Unconfirmed:
     def term_began(self, primary_of: Callable[[str], str | None]) -> None:
         """Assigns each transaction to its keys' new primary, or forgets it if `primary_of` returns None."""
         known = [item for groups in [self._own, *self._received.values()] for item in groups.items()]
-        self.by_key, self._own, self._received = {}, {}, {}
-        self._own_bytes = self._received_bytes = 0
+        self.by_key, self._own, self._received, self._sizes = {}, {}, {}, {}
+        self._own_bytes = self._received_bytes = self._total_size = 0
         for version, keys in sorted(known):
             primary = primary_of(keys[0])
             if primary == self._node_id:

@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice.errors import Overloaded
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change
+from cacheservice.node.operations import Change, Set
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import Cluster, keys_owned_by
@@ -115,13 +115,27 @@ async def test_confirmed_transactions_are_forgotten() -> None:
     assert cluster.nodes["n3"].shard.unconfirmed.by_key.keys() == {B, C}
 
 
+async def test_a_batch_beyond_one_message_leaves_no_part() -> None:
+    cluster = await LossyCluster(RING).prepare("n3")
+    node, cluster.response_ms = cluster.nodes["n2"], 100
+    node.shard.max_response_bytes = 3_000
+    _, _, changes = node.shard.set_many([(A, bytes(2_000), 0, 0)] * 2, with_changes=True)
+    node.replicator.replicate(changes, 1_000)
+    await asyncio.sleep(0.01)
+    cluster.crash("n2")
+    assert await cluster.values("n1", [A, B]) == [bytes(2_000), b"1"]
+
+
 async def test_messages_and_memory_are_bounded() -> None:
     cluster = await LossyCluster(RING).prepare("n3")
     shard = cluster.nodes["n2"].shard
     shard.max_response_bytes = 3_000
     await cluster.begin(f"SETRANGE {A} 2000 x", deaf=["n3"])
-    cluster.requests.clear()
+    with pytest.raises(Overloaded):
+        shard.apply(Set(B, bytes(2_000)))
+    assert isinstance(await run(cluster, f"SETRANGE {B} 2000 x", via="n2"), Overloaded)
+    assert shard.stored_bytes(B) < 2_000
+    await asyncio.sleep(3)
     assert await run(cluster, f"SETRANGE {B} 2000 x", via="n2") == [":2001"]
-    assert cluster.calls == [("n2", "n3", 1)] * 2
     shard.unconfirmed.add(shard.next_version(), ["x" * (16 << 20)])
     assert isinstance(await run(cluster, f"MSET {A} 2 {B} 2"), Overloaded)
