@@ -22,6 +22,7 @@
     │   ├── NamespaceFull       a strict namespace has no room, and never evicts
     │   ├── EntryTooLarge       the entry would not fit in an empty store
     │   ├── CollectionTooLarge  the write would make the collection larger than it may be
+    │   ├── Postponed           between nodes: a transaction has to wait for its turn
     │   └── AnswerTooLarge      the values of a batch exceed one message; request this key again
     ├── Unavailable
     │   ├── NoOwnerReachable    no up-to-date owner of the key could be reached
@@ -230,6 +231,12 @@ class CollectionTooLarge(ResourceExhausted):
     """The write would make a collection exceed its size limit."""
 
     reason = "COLLECTION_TOO_LARGE"
+
+
+class Postponed(ResourceExhausted):
+    """A transaction has to wait for its turn, and has changed nothing. Its coordinator resends it alone."""
+
+    reason = "POSTPONED"
 
 
 class AnswerTooLarge(ResourceExhausted):

@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import Any
 
-from cacheservice.errors import AnswerTooLarge, WrongOwner
+from cacheservice.errors import AnswerTooLarge, Postponed, WrongOwner
 from cacheservice.latency import CALL_WAITS, OWNERS, CallWaits
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
@@ -29,7 +29,7 @@ from cacheservice.node.operations import (
     Write,
     keys_of,
 )
-from cacheservice.node.primary import Primary
+from cacheservice.node.primary import Primary, is_postponed
 from cacheservice.node.routing import MAX_HOPS, Router, date_retries, result_from_peer, set_retry_windows
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.shard import Shard
@@ -105,13 +105,13 @@ class Coordinator:
         """
         budget = self._router.new_budget(timeout_ms, hops_left, term)
         date_retries(operations, budget.deadline)
-        if self._ownership.has_new_holders_since(term) or (
-            len(operations) == 1 and self._primary.postpones(operations[0])
-        ):
+        if self._ownership.has_new_holders_since(term):
             return self.spawn(self._forwarder.execute_within(budget, operations))
         if self._ownership.may_serve(keys_of(operations)):
-            return self._primary.apply(budget, operations)
-        if len(operations) == 1 and hops_left == MAX_HOPS:
+            results = self._primary.apply(budget, operations)
+            if not is_postponed(results):
+                return results
+        elif len(operations) == 1 and hops_left == MAX_HOPS:
             node_id = self._router.next_node(budget, operations[0], NOWHERE)
             if node_id is not None and node_id != self._router.node_id:
                 return self._forward(operations[0], node_id, budget, timeout_ms)
@@ -210,7 +210,7 @@ class Coordinator:
             return
         if attempt.results.done():
             return
-        if result is not None and not isinstance(result, (AnswerTooLarge, WrongOwner)):
+        if result is not None and not isinstance(result, (AnswerTooLarge, Postponed, WrongOwner)):
             attempt.results.set_result([result])
             return
         unreachable = frozenset((attempt.node_id,)) if result is None else NOWHERE

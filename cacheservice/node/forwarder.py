@@ -17,6 +17,7 @@ from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
     NotReady,
+    Postponed,
     WrongOwner,
     format_key,
 )
@@ -27,7 +28,17 @@ from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import T
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, Transaction, Write, keys_of
+from cacheservice.node.operations import (
+    Get,
+    GetResult,
+    Operation,
+    Result,
+    Run,
+    Set,
+    Transaction,
+    Write,
+    keys_of,
+)
 from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS, Router, result_from_peer, set_retry_windows
 from cacheservice.node.shard.columns import Reads, Row, Writes
@@ -42,6 +53,7 @@ from cacheservice.node.shard.response_size import (
 )
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
+from cacheservice.node.transaction_queue import Outcome, TransactionQueue
 
 RETRY_MS = (10, 20, 40, 80, 160, 250)
 """Longest pauses before an operation without a reachable primary is routed again. A new term ends a pause."""
@@ -69,6 +81,7 @@ class Forwarder:
         self._transport = transport
         self._primary = primary
         self._agreement = agreement
+        self._transactions = TransactionQueue(shard, clock, primary)
         self.lease_waits = LeaseWaits(self._get_one, shard, clock, max_lease_waiters)
 
     def execute(
@@ -106,9 +119,9 @@ class Forwarder:
         return fit_results(operations, results, self._shard.max_response_bytes)
 
     async def _retry_postponed(self, budget: RequestBudget, operation: Transaction, result: Result) -> Result:
-        """Resends a transaction while its primary postpones it. A wait there would look like a failure."""
+        """Resends a transaction while its primary postpones it."""
         pauses = iter(RETRY_MS)
-        while isinstance(result, AnswerTooLarge):
+        while isinstance(result, Postponed):
             await asyncio.sleep(next(pauses, RETRY_MS[-1]) / 1_000)
             [result] = await self._execute_with_retries(budget, (operation,), NOWHERE)
         return result
@@ -196,8 +209,10 @@ class Forwarder:
         if not budget.hops_left:
             return [_wrong_owner(self._node_id, operation) for operation in operations]
         results = await self._forward(budget, node_id, operations, alone=False)
-        # Requests to a peer share a message. Results that did not fit get a message of their own.
-        if cut := [row for row, result in enumerate(results) if isinstance(result, AnswerTooLarge)]:
+        # Requests to a peer share a message. What did not fit, or has to wait, gets a message of their own.
+        # Only a single transaction can wait at its primary.
+        resent = (AnswerTooLarge, Postponed) if len(operations) == 1 else (AnswerTooLarge,)
+        if cut := [row for row, result in enumerate(results) if isinstance(result, resent)]:
             rest = [operations[row] for row in cut]
             retried = await self._forward(budget, node_id, rest, alone=True)
             for row, result in zip(cut, retried, strict=True):
@@ -207,11 +222,22 @@ class Forwarder:
     async def _apply_locally(
         self, budget: RequestBudget, operations: Sequence[Operation]
     ) -> Sequence[Result | None]:
-        # The term may have ended since the operations were routed.
-        if any(self._router.next_node(budget, each, NOWHERE) != self._node_id for each in operations):
+        def apply(run: Run | None) -> Outcome:
+            # The term may have ended since the operations were routed.
+            if self._ownership.has_new_holders_since(budget.term) or any(
+                self._router.next_node(budget, each, NOWHERE) != self._node_id for each in operations
+            ):
+                return None
+            self._ownership.drop_stale(keys_of(operations))
+            return self._primary.apply(budget, operations, run)
+
+        if len(operations) == 1 and isinstance(operations[0], Transaction):
+            outcome = await self._transactions.execute(operations[0], budget.deadline, apply)
+        else:
+            outcome = apply(None)
+        if outcome is None:
             return [None] * len(operations)
-        self._ownership.drop_stale(keys_of(operations))
-        results = await resolve(self._primary.apply(budget, operations))
+        results = await resolve(outcome)
         for operation, result in zip(operations, results, strict=True):
             if isinstance(result, GetResult):
                 result.from_replica = not self._ownership.is_first_owner(operation.key)

@@ -5,7 +5,7 @@ Frequently created classes derive from Record, because mypyc does not compile a 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Final, Protocol, TypeAlias
@@ -279,12 +279,15 @@ class WriteCollection(Write):
         return self.response_type() if self.show is None else self.show(stored)
 
 
+Run: TypeAlias = Callable[[Any], list[bytes]]
+Steps: TypeAlias = Iterator[list[bytes] | None]
+"""Yields None wherever a transaction may be interrupted, and last its response."""
+
+
 class Transaction(Write):
     """A function that reads and writes keys with one hash tag atomically. Without `writes`, it is a read."""
 
-    def __init__(
-        self, reads: dict[str, None], writes: dict[str, None], run: Callable[[Any], list[bytes]], request: Any
-    ) -> None:
+    def __init__(self, reads: dict[str, None], writes: dict[str, None], run: Run, request: Any) -> None:
         self.reads = reads
         """The keys whose contents the response may reveal, as an ordered set."""
         self.writes = writes
@@ -294,6 +297,8 @@ class Transaction(Write):
         self.key = self.keys[0]
         self.run = run
         """Takes a `Keyspace`, and returns the response. If it raises, nothing is written."""
+        self.steps: Callable[[Any], Steps] | None = None
+        """The same as `run` in steps, if there are several."""
         self.request = request
         """The request, to be forwarded."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
@@ -16,6 +17,7 @@ from cacheservice.errors import (
     DeadlineExceeded,
     NotReady,
     OutcomeUnknown,
+    Postponed,
     TooFewReplicas,
     Unavailable,
     format_key,
@@ -36,6 +38,7 @@ from cacheservice.node.operations import (
     Release,
     Renew,
     Result,
+    Run,
     Set,
     SetResult,
     Transaction,
@@ -49,6 +52,7 @@ from cacheservice.node.replication.replicator import Acks, Replicator
 from cacheservice.node.shard import transactions
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes
 from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.response_size import (
     ROW_BYTES,
     is_pop,
@@ -58,7 +62,20 @@ from cacheservice.node.shard.response_size import (
     too_large,
 )
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.speculation import run_slice
 from cacheservice.node.shard.time_share import TimeShare
+
+SHORT_MS: Final = 4
+"""Time after which a transaction is abandoned, to be run in slices."""
+
+
+def postponed() -> CacheServiceError:
+    return Postponed("the transaction has to wait for its turn")
+
+
+def is_postponed(results: object) -> bool:
+    """Whether `Primary.apply` has postponed the only operation of a batch."""
+    return isinstance(results, list) and len(results) == 1 and isinstance(results[0], Postponed)
 
 
 class Primary:
@@ -72,20 +89,29 @@ class Primary:
         self._peers = peers
         self._ownership = ownership
         self._replicator = replicator
-        self._time_share = TimeShare()
+        self.time_share = TimeShare()
 
-    def postpones(self, operation: Operation) -> bool:
-        """Whether `apply` would return AnswerTooLarge now, because transactions have used up their time."""
-        return isinstance(operation, Transaction) and self._time_share.must_wait(
-            operation.key, self._clock.now_ms()
-        )
+    def short_run(self, operation: Transaction) -> Run:
+        """Returns a `Transaction.run` that raises Postponed if steps are left after SHORT_MS."""
+        return operation.run if operation.steps is None else partial(self._run_short, operation)
 
-    def apply(self, budget: RequestBudget, operations: Sequence[Operation]) -> MaybeDeferred[list[Result]]:
+    def _run_short(self, operation: Transaction, keyspace: Keyspace) -> list[bytes]:
+        assert operation.steps is not None
+        response = run_slice(operation.steps(keyspace), self._clock, SHORT_MS)
+        if response is None:
+            raise postponed()
+        return response
+
+    def apply(
+        self, budget: RequestBudget, operations: Sequence[Operation], run: Run | None = None
+    ) -> MaybeDeferred[list[Result]]:
         """Applies the operations in order and commits their changes. Returns a result or an error for each.
 
         The caller must have checked `Ownership.may_serve`. Strict reads, and read-modify-writes that change
         nothing, commit the key's present state: the replicas confirm that this node is still its primary.
         That state includes the key's lease, so operations on leases commit it too.
+
+        If a transaction is Postponed, so are the later ones. `TransactionQueue` passes `run` in its turn.
         """
         results: list[Result] = []
         changes: list[Change] = []
@@ -102,7 +128,7 @@ class Primary:
             omitted = set(overflowing_positions(reads, self._shard.max_response_bytes))
         room = response_limit(operations, self._shard.max_response_bytes) - ROW_BYTES * len(operations)
         used = 0
-        is_full = False
+        is_full = has_postponed = False
         for position, operation in enumerate(operations):
             change = None
             result: Result
@@ -115,13 +141,15 @@ class Primary:
                 continue
             try:
                 if isinstance(operation, Transaction):
+                    if has_postponed:
+                        raise postponed()
                     if (
                         changes
                         and len(changes) + len(operation.keys) + len(operations) - position > MAX_BATCH
                     ):
                         raise too_large()  # A replica accepts no more changes in one message.
                     left = room - used if position else self._shard.max_response_bytes
-                    result, committed = self._transact(operation, refusal, left)
+                    result, committed = self._transact(operation, run, refusal, left)
                     changes += committed
                     positions += [position] * len(committed)
                     used += bytes_in(committed)
@@ -140,6 +168,7 @@ class Primary:
             except CacheServiceError as error:
                 result = error.without_traceback()
                 is_full = isinstance(error, AnswerTooLarge)
+                has_postponed = has_postponed or isinstance(error, Postponed)
             if change is not None:
                 changes.append(change)
                 positions.append(position)
@@ -292,7 +321,7 @@ class Primary:
         return result, change
 
     def _transact(
-        self, operation: Transaction, refusal: CacheServiceError | None, room: int
+        self, operation: Transaction, run: Run | None, refusal: CacheServiceError | None, room: int
     ) -> tuple[Result, list[Change]]:
         if operation.writes:
             if refusal is not None:
@@ -302,12 +331,14 @@ class Primary:
             if self._shard.journal is not None:
                 self._shard.journal.check(operation.key)
         began = self._clock.now_ms()
-        if self._time_share.must_wait(operation.key, began):
-            raise too_large()  # Like the rest of a full batch, it has not run and is sent again.
+        if run is None:
+            if self.time_share.wait_ms(operation.key, began) > 0:
+                raise postponed()
+            run = self.short_run(operation)
         try:
-            return transactions.execute(self._shard, self._clock, operation, room)
+            return transactions.execute(self._shard, self._clock, operation, room, run)
         finally:
-            self._time_share.record(operation.key, began, self._clock.now_ms())
+            self.time_share.record(operation.key, began, self._clock.now_ms())
 
     def _apply_read_only(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Executes a read while this node refuses writes; raises `refusal` for other operations.

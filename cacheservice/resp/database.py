@@ -81,18 +81,25 @@ class Database:
         self.messages: list[bytes] = []
         """Channels and messages in turns, which the front end publishes after the commit."""
         self._message_bytes = 0
-        self._deadline = 0.0
+        self._checked_at = 0.0
+        self._used_seconds = 0.0
         self._lookups = 0
 
     def check_time(self) -> None:
         """Raises InvalidArgument if CPU_SECONDS have been used since the first call."""
         now = thread_time()
-        self._deadline = self._deadline or now + CPU_SECONDS
-        if now > self._deadline:
+        self._used_seconds += now - (self._checked_at or now)
+        self._checked_at = now
+        if self._used_seconds > CPU_SECONDS:
             raise InvalidArgument(
                 f"a transaction must take at most {CPU_SECONDS * 1_000:.0f} ms of CPU time; "
                 "use fewer commands or keys, or a pipeline without MULTI"
             )
+
+    def pause(self) -> None:
+        """Stops counting CPU time until the next `check_time`."""
+        self.check_time()
+        self._checked_at = 0.0
 
     def call(self, args: list[bytes]) -> Reply:
         """Runs a command. If it raises, undoes its writes and messages, and returns the error."""

@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from cacheservice.limits import MAX_BATCH
 from cacheservice.resp.database import Database
-from cacheservice.resp.lua.interpreter import Interpreter
+from cacheservice.resp.lua.interpreter import Interpreter, outcome_of
 from cacheservice.resp.protocol import (
     Encoded,
     Error,
@@ -34,6 +34,8 @@ DIFFERENCES: Final = "Needs `redis_scripts`; see [scripts](../guides/redis-proto
 _UNDECLARED: Final = "ERR the script must declare these keys in KEYS:"
 _FLAGS: Final = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
 
+RUNS: Final = dict.fromkeys(("ok", "error", "undeclared_keys", "time_limit", "memory_limit", "busy"), 0)
+"""Number of runs in this process, by outcome."""
 INTERPRETER = Interpreter()
 atexit.register(INTERPRETER.close)
 
@@ -72,9 +74,14 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
     keys, arguments, added = _parse(args)
     may_write = b"no-writes" not in flags_of(args[1]) and args[0].lower() == b"eval"
     calls = _Calls(db, {*keys, *added}, may_write)
+    outcome = "ok"
     try:
         return Encoded(INTERPRETER.run(args[1], keys, arguments, db.version, calls.call))
+    except Error as error:
+        outcome = outcome_of(error)
+        raise
     finally:
+        RUNS["undeclared_keys" if calls.undeclared else outcome] += 1
         if calls.undeclared:
             raise Error(" ".join([_UNDECLARED, *[quote(name, "{}:") for name in sorted(calls.undeclared)]]))
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from cacheservice.errors import format_key
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.operations import Transaction
+from cacheservice.node.operations import Steps, Transaction
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import hashes, keys, lists, scripting, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, key_of
@@ -46,22 +46,30 @@ class Request:
         if not self.commands:
             versions = [b"%d" % keyspace.version(key) for key in self.watched]
             return versions + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]
+        if len(self.commands) > 1 or self.watched:
+            return list(self.steps(keyspace))[-1] or []
+        database = Database(keyspace, self.database, self.version)
+        reply = encode(database.call(self.commands[0]), self.version)
+        keyspace.check_size(len(reply))
+        return [reply, *database.messages]
+
+    def steps(self, keyspace: Keyspace) -> Steps:
+        replies: list[bytes] = []
         for key, version in self.watched.items():
             if keyspace.version(key) != version:
-                return []
+                yield replies
+                return
         database = Database(keyspace, self.database, self.version)
-        replies: list[bytes] = []
         size = 0
-        is_timed = len(self.commands) > 1
-        if is_timed:
-            database.check_time()
         for args in self.commands:
+            if replies:
+                yield None
+            database.check_time()
             replies.append(encode(database.call(args), self.version))
-            if is_timed:
-                database.check_time()
+            database.pause()
             size += len(replies[-1])
             keyspace.check_size(size)
-        return replies + database.messages
+        yield replies + database.messages
 
 
 def build(
@@ -83,6 +91,8 @@ def build(
         _declare(reads, database, names_in(args, found.reads))
         _declare(writes, database, names_in(args, found.writes))
     operation = Transaction(reads, writes, request.run, request)
+    if len(commands) > 1:
+        operation.steps = request.steps
     if len(operation.keys) > 1:
         _check_keys(operation.keys)
     check_command_count(commands)

@@ -13,7 +13,7 @@ from random import SystemRandom
 from time import monotonic
 from typing import Any, Final
 
-from cacheservice.errors import AnswerTooLarge, CacheServiceError, WrongKind
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed, WrongKind
 from cacheservice.frontends.resp.errors import error_reply, outcome_of
 from cacheservice.frontends.resp.requests import GET, READ, SET, WRITE, Request
 from cacheservice.latency import CallWaits, waits_of_next_call
@@ -26,6 +26,8 @@ from cacheservice.server.telemetry.redis_stats import RedisStats
 MAX_WINDOW_KEYS: Final = 256
 MAX_WINDOW_BYTES: Final = 256 * 1024
 """Limits of the requests that a connection has in flight. The last one may exceed them."""
+INITIAL_TRANSACTIONS: Final = 8
+"""Transactions in a connection's first window, and after a postponement: TCP's slow start (RFC 5681)."""
 MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
 """Size of a window's replies from which further reads are postponed."""
 FREE_BYTES: Final = 4 * 1024
@@ -45,7 +47,12 @@ class Window:
     """
 
     def __init__(
-        self, caller: Caller, version: int, budget: ConnectionBudget, on_done: Callable[[], None]
+        self,
+        caller: Caller,
+        version: int,
+        budget: ConnectionBudget,
+        on_done: Callable[[], None],
+        max_transactions: int,
     ) -> None:
         self.caller = caller
         self.version = version
@@ -54,6 +61,8 @@ class Window:
         self._budget = budget
         self._on_done = on_done
         self._kinds: dict[str, int] = {}
+        self._max_transactions = max_transactions
+        self._transactions = 0
         self.key_count = 0
         self._in_flight = 0
         self._reply_bytes = 0
@@ -69,12 +78,22 @@ class Window:
         for key in keys:
             if key in kinds and (kind == WRITE or kinds[key] != kind):
                 return False
+        if request.transaction is not None:
+            if self._transactions >= self._max_transactions:
+                return False
+            self._transactions += 1
         for key in keys:
             kinds[key] = kind
         self.requests.append(request)
         self.key_count += len(keys)
         self.request_bytes += size
         return True
+
+    def next_max_transactions(self) -> int:
+        """Returns the limit for the connection's next window."""
+        if self._has_postponed:
+            return INITIAL_TRANSACTIONS
+        return max(self._max_transactions, 2 * self._transactions)
 
     def is_large_read(self) -> bool:
         """Whether the next request is a GET or MGET that was postponed for lack of room."""
@@ -106,7 +125,7 @@ class Window:
         self._finish_one()
 
     def fail(self, request: Request, error: Exception) -> None:
-        if not isinstance(error, AnswerTooLarge):
+        if not isinstance(error, (AnswerTooLarge, Postponed)):
             self.complete(request, encode(error_reply(error), self.version))
         elif self.is_retry:
             self.complete(request, b"-ERR the reply exceeds max_message_bytes; request fewer keys\r\n")

@@ -15,7 +15,13 @@ from typing import Any, Final, Protocol, TypeVar
 from cachetools import LRUCache
 
 from cacheservice.certificates import names_in
-from cacheservice.frontends.resp.batches import FREE_BYTES, TURN_SECONDS, Batcher, Window
+from cacheservice.frontends.resp.batches import (
+    FREE_BYTES,
+    INITIAL_TRANSACTIONS,
+    TURN_SECONDS,
+    Batcher,
+    Window,
+)
 from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
 from cacheservice.frontends.resp.errors import LOADING, NO_AUTH, error_reply, outcome_of
 from cacheservice.frontends.resp.execution import run_command
@@ -114,6 +120,7 @@ class Connection(Client):
         self._next: list[bytes] | None = None
         """A parsed command that has not begun."""
         self._window: Window | None = None
+        self._max_transactions = INITIAL_TRANSACTIONS
         self._window_done = self._on_window_done
         self._replies: list[bytes] = []
         self._pushes = bytearray()
@@ -308,7 +315,9 @@ class Connection(Client):
                 request = request_of(name, args, self.version, self.database, self.port.max_value_bytes)
             except Exception:
                 return window  # Run alone, the command is split across hash tags, or gets its error reply.
-            window = window or Window(self.caller, self.version, self.budget, self._window_done)
+            window = window or Window(
+                self.caller, self.version, self.budget, self._window_done, self._max_transactions
+            )
             if not window.add(request, self._parser.command_bytes):
                 return window
             self._consume_next(name)
@@ -337,6 +346,7 @@ class Connection(Client):
     def _on_window_done(self) -> None:
         window = self._window
         assert window is not None
+        self._max_transactions = window.next_max_transactions()
         requests, replies = window.requests, window.take_replies()
         self._window, self.is_busy = window if window.requests else None, False
         try:

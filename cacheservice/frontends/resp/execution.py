@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final, Protocol
 
-from cacheservice.errors import AnswerTooLarge, CacheServiceError
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed
 from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
 from cacheservice.frontends.resp.errors import error_reply
 from cacheservice.frontends.resp.registry import find_local
@@ -125,7 +125,7 @@ async def _execute(
         results = await resolve(await session.turns.call(execute, window, None))
         for transaction, first in zip(window, results, strict=True):
             result = first
-            if isinstance(result, AnswerTooLarge):
+            if isinstance(result, (AnswerTooLarge, Postponed)):
                 [result] = await resolve(await session.turns.call(execute, [transaction], None))
             if isinstance(result, CacheServiceError):
                 outcomes.append(result)

@@ -1,4 +1,4 @@
-"""Keeps slow transactions from occupying a node until the other nodes take it for dead."""
+"""Limits the share of a node's time that transactions take, so that other requests do not wait long."""
 
 from __future__ import annotations
 
@@ -6,33 +6,44 @@ from typing import Final
 
 PAUSE_RATIO: Final = 0.25
 """Time that is left to other work for each millisecond of transactions."""
+SLOW_PAUSE_RATIO: Final = 0.5
+"""The same for transactions on slow keys. Those on other keys may use this pause."""
 MAX_DEBT_MS: Final = 250
 """Limit of the debt, since a transaction also seems slow if the process was suspended."""
-TOLERATED_MS: Final = 40
-"""Debt above which all transactions are postponed."""
-TOLERATED_FOR_SLOW_MS: Final = 10
-"""Debt above which transactions on slow keys are postponed, so that those on other keys go first."""
+TOLERATED_MS: Final = 10
+"""Debt above which all transactions wait."""
 SLOW_MS: Final = 2
 MAX_SLOW_KEYS: Final = 256
 
 
 class TimeShare:
-    """A leaky bucket of the time that transactions owe to other work. Times are in milliseconds."""
+    """Leaky buckets of the time that transactions owe to other work. Times are in milliseconds."""
 
     def __init__(self) -> None:
         self._repaid_at = 0.0
+        self._slow_repaid_at = 0.0
         self._slow_keys: set[str] = set()
 
-    def must_wait(self, key: str, now: int) -> bool:
-        debt = self._repaid_at - now
-        return debt > TOLERATED_FOR_SLOW_MS and (debt > TOLERATED_MS or key in self._slow_keys)
+    def is_slow(self, key: str) -> bool:
+        return key in self._slow_keys
+
+    def wait_ms(self, key: str, now: int) -> float:
+        """Returns how long a transaction on the key has to wait; 0 if it may run."""
+        wait = max(0.0, self._repaid_at - now - TOLERATED_MS)
+        return max(wait, self._slow_repaid_at - now) if key in self._slow_keys else wait
 
     def record(self, key: str, began: int, ended: int) -> None:
         if ended == began:
+            self._slow_keys.discard(key)
             return
-        if self._repaid_at < began or len(self._slow_keys) >= MAX_SLOW_KEYS:
-            self._slow_keys.clear()
-        debt = max(0.0, self._repaid_at - began) + (ended - began) * PAUSE_RATIO
-        self._repaid_at = ended + min(debt, float(MAX_DEBT_MS))
-        if ended - began >= SLOW_MS:
+        self._repaid_at = _charged(self._repaid_at, began, ended, PAUSE_RATIO)
+        if key in self._slow_keys:  # One slow run alone may be the operating system's doing.
+            self._slow_repaid_at = _charged(self._slow_repaid_at, began, ended, SLOW_PAUSE_RATIO)
+        elif ended - began >= SLOW_MS:
+            if len(self._slow_keys) >= MAX_SLOW_KEYS:
+                self._slow_keys.clear()
             self._slow_keys.add(key)
+
+
+def _charged(repaid_at: float, began: int, ended: int, ratio: float) -> float:
+    return ended + min(max(0.0, repaid_at - began) + (ended - began) * ratio, float(MAX_DEBT_MS))

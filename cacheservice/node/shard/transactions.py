@@ -12,7 +12,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, format_key
 from cacheservice.node.collections.edit import Patch, composed
 from cacheservice.node.collections.stored import expire_with_fields, ids_only_entry, start_of
-from cacheservice.node.operations import Change, Success, Transaction, TransactionResult
+from cacheservice.node.operations import Change, Run, Success, Transaction, TransactionResult
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
 from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
@@ -22,10 +22,13 @@ from cacheservice.store import Packed, pack, value_start, version_of
 _NO_RESPONSE: Final = pack_result(TransactionResult([]))
 
 
-def execute(shard: Shard, clock: Clock, operation: Transaction, room: int) -> tuple[Success, list[Change]]:
+def execute(
+    shard: Shard, clock: Clock, operation: Transaction, room: int, run: Run | None = None
+) -> tuple[Success, list[Change]]:
     """Returns the result and the changes to commit. If it raises, nothing has changed.
 
     Raises AnswerTooLarge if the two exceed `room` bytes, but would fit into a message of their own.
+    `run` replaces `Transaction.run`.
     """
     _check_guarantees(shard, operation)
     keyspace = Keyspace(shard, clock, operation)
@@ -35,7 +38,7 @@ def execute(shard: Shard, clock: Clock, operation: Transaction, room: int) -> tu
         return recorded, [shard.confirmation(key) for key in operation.keys]
     if len(operation.writes) > 1:
         shard.unconfirmed.check_room()
-    result = TransactionResult(operation.run(keyspace))
+    result = TransactionResult((run or operation.run)(keyspace))
     size = result.size + sum([ROW_BYTES + len(key) + len(item.data) for key, item in keyspace.staged.items()])
     if size > room:
         raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()

@@ -34,6 +34,9 @@ WAIT_SECONDS = 10.0
 MAX_MESSAGE_BYTES = 16 << 20
 """Maximum size of a script's result, and of each command that it calls."""
 
+_BUSY = "BUSY slow scripts have used up their share of the node's time; try again"
+_TOO_LARGE = f"ERR a script's result or command exceeds {MAX_MESSAGE_BYTES} bytes"
+
 Call = Callable[[list[bytes], int], Any]
 """Executes a command, and returns its reply for a RESP version as bytes, floats, lists and dicts."""
 
@@ -54,7 +57,7 @@ class Interpreter:
         """Returns the result in RESP `version`; only compiles if `keys` is None. Raises Error."""
         with self._lock, _without_collections():
             if (self._repaid_at - self._timer()) * SLOW_SHARE > CPU_SECONDS:
-                raise Error("BUSY slow scripts have used up their share of the node's time; try again")
+                raise Error(_BUSY)
             began, script_seconds = time.thread_time(), CPU_SECONDS
             try:
                 outcome, text, nanoseconds = self._converse(
@@ -91,7 +94,7 @@ class Interpreter:
                 message = self._child.exchange(call(message[2:], int(message[1])))
             return message
         except ProtocolError:
-            raise Error(f"ERR a script's result or command exceeds {MAX_MESSAGE_BYTES} bytes") from None
+            raise Error(_TOO_LARGE) from None
         except OSError as error:
             if self._child is not None and self._child.close() == -signal.SIGPROF:
                 raise _out_of_time() from None
@@ -108,6 +111,15 @@ def _without_collections() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+def outcome_of(error: Error) -> str:
+    """Classifies an error of `Interpreter.run` for metrics. Lua itself reports only text."""
+    if error.text == _BUSY:
+        return "busy"
+    if error.text == _out_of_time().text:
+        return "time_limit"
+    return "memory_limit" if error.text == _TOO_LARGE or "not enough memory" in error.text else "error"
 
 
 def _out_of_time() -> Error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cacheservice.latency import CallWaits
+from cacheservice.resp import scripting
 from cacheservice.rpc.server import LATE_SECONDS
 from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls
@@ -58,6 +59,12 @@ class RedisStats:
             "{command}",
             "GET commands that missed in a namespace with redis_load_wait_seconds.",
             by("cacheservice.outcome", self.protected_misses),
+        )
+        series.counter(
+            "cacheservice.redis.script_runs",
+            "{run}",
+            "Runs of Lua scripts on this node, as the primary of their keys.",
+            by("cacheservice.outcome", scripting.RUNS),
         )
         series.histogram(
             "cacheservice.redis.batch.duration",

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from itertools import count
@@ -107,6 +108,7 @@ async def test_a_script_sees_neither_the_host_nor_earlier_scripts(redis: RedisCl
 
 @pytest.mark.slow
 async def test_limits_end_only_the_script(redis: RedisClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = Counter(scripting.RUNS)
     assert "not enough memory" in await redis(["EVAL", "return #('x'):rep(1e4):rep(4e3)", "0"])
     with monkeypatch.context() as patch:
         patch.setattr(interpreter, "CPU_SECONDS", 0.01)
@@ -114,6 +116,8 @@ async def test_limits_end_only_the_script(redis: RedisClient, monkeypatch: pytes
             script = f"redis.call('set', 'k', 1) pcall(function() {work} end)"
             assert await redis(["EVAL", script, "1", "k"]) == "ERR the script exceeded its 10 ms of CPU time"
     assert await redis(["EVAL", "return redis.call('exists', 'k')", "1", "k"]) == 0
+    await redis("EVAL error() 0")
+    assert Counter(scripting.RUNS) - before == {"memory_limit": 1, "time_limit": 2, "ok": 1, "error": 1}
 
 
 @pytest.mark.slow

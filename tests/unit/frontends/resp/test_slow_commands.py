@@ -32,7 +32,7 @@ async def test_postponed_commands_run_once_and_in_order() -> None:
         primaries = [server._redis.port.gateway._coordinator._primary for server in cluster.servers.values()]
         now = primaries[0]._clock.now_ms()
         for primary in primaries:
-            primary._time_share.record("slow", now - 400, now)
+            primary.time_share.record("slow", now - 400, now)
         replies = await redis.pipeline(*[f"{name} {key}" for name in ("INCR", "GETDEL") for key in keys])
         assert replies == [1] * len(keys) + [b"1"] * len(keys)
         assert primaries[0]._clock.now_ms() >= now + 100 - TOLERATED_MS
