@@ -256,8 +256,8 @@ class NodeServer:
 
         As long as the seeds' names cannot be resolved, it waits for that: during a DNS failure it would
         otherwise serve as a separate cluster next to the existing one. It does not serve while other nodes
-        refuse it either, or while it expects other pods, because it would lack all their entries. With
-        journaled or strict keys, it founds a cluster only once all seeds respond. Raises UnusableFiles.
+        refuse it either, or while it expects other pods, because it would lack all their entries. Nor does
+        it serve while a seed may be serving separately; see `reason_to_wait`. Raises UnusableFiles.
         """
         settings = self._settings
         own = self._core.local.address
@@ -273,6 +273,8 @@ class NodeServer:
             )
         await self._gossip.holds_id()
         await self._snapshots.restore(self._node, lambda: self._core.members)
+        while settings.data_dir and await self._must_wait_to_join(replicas):
+            pass  # A partition may have begun during the restore.
         await self._gossip.holds_id()
         self._admission.is_open = True
         self._server.release()

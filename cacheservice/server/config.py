@@ -315,8 +315,9 @@ class Settings(LoadSettings, BaseSettings):
     """How long a node may be silent before the others exclude it, and complete their writes without it."""
     join_timeout_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 5.0
     """How long a starting node tries to reach a seed before it serves on its own. The time starts when the
-    name of a seed can be resolved, because until then other nodes may exist. With journal = "write" or
-    strict namespaces, a node that knows no cluster waits for its seeds without a limit."""
+    name of a seed can be resolved, because until then other nodes may exist. Seeds that neither respond
+    nor refuse connections are awaited without a limit. With journal = "write" or strict namespaces, a node
+    that knows no cluster waits until all seeds respond."""
     ordinal: Annotated[int, Field(ge=0)] | None = None
     """The pod's number in its StatefulSet. There are other replicas if it is above 0, or if the seeds resolve
     to other pods. The node then waits up to warmup_timeout_seconds longer before it serves on its own."""

@@ -20,10 +20,14 @@ from tests.simulation.world import NO_NAMESPACES, World
 
 
 def simulate(
-    nodes: int, story: Callable[[World], Awaitable[None]], namespaces: Namespaces = NO_NAMESPACES
+    nodes: int,
+    story: Callable[[World], Awaitable[None]],
+    namespaces: Namespaces = NO_NAMESPACES,
+    *,
+    has_disks: bool = False,
 ) -> None:
     async def once() -> None:
-        world = World(0, nodes, virtual_nodes=8, namespaces=namespaces)
+        world = World(0, nodes, virtual_nodes=8, namespaces=namespaces, has_disks=has_disks)
         try:
             await world.until_whole(30)
             await story(world)
@@ -111,6 +115,7 @@ def test_a_minority_that_grows_into_the_majority_resurrects_nothing() -> None:
         await call(world, "n1", Set(key, b"old"))
         isolate(world, "n2", "n3")
         await call(world, "n2", Delete(key))
+        world.has_complete_seeds = False
         world.start("n4")
         await call(world, "n1", Set("other", b""))
         await asyncio.sleep(10)
@@ -129,6 +134,7 @@ def test_a_minority_that_grows_into_a_majority_and_loses_resurrects_nothing() ->
         key, winner = key_of(world, "n1", "n2"), world.nodes["n2"].node
         await call(world, "n1", Set(key, b"old"))
         isolate(world, "n2", "n3")
+        world.has_complete_seeds = False
         world.start("n4")
         await call(world, "n1", Set(key, b"new", ttl_ms=1))
         await asyncio.sleep(10)

@@ -22,7 +22,7 @@ STRICT = Namespaces(NamespacePolicy(is_strict=True))
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(60):
         while not condition():
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.005)
 
 
 def test_a_late_response_does_not_remove_a_newer_hint(monkeypatch: pytest.MonkeyPatch) -> None:

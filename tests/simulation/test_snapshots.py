@@ -483,6 +483,7 @@ def test_snapshots_do_not_count_if_a_node_has_kept_running_behind_a_partition() 
         await write(world, KEYS, b"old")
         await snapshot_all(world)
         await write(world, KEYS, b"new")
+        world.has_complete_seeds = False
         for name in ("n2", "n3"):
             world.crash(name)
             world.start(name)

@@ -29,6 +29,7 @@ from cacheservice.membership.messages import (
     Timer,
 )
 from cacheservice.node.cluster.configuration import Configuration, Lifeline, Message, Status
+from cacheservice.node.cluster.joining import Evidence, evidence_needed
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
@@ -252,6 +253,7 @@ class SimNode(DirectTransport):
         started = asyncio.get_running_loop().time()
         while not self.core.has_joined and asyncio.get_running_loop().time() - started < JOIN_SECONDS:
             await asyncio.sleep(0.01)
+        await self._await_seeds()
         while self.core.rival is not None:
             await asyncio.sleep(0.01)
         done = await self.world.disks.restore(self.node, self.clock, lambda: self.core.members)
@@ -260,8 +262,32 @@ class SimNode(DirectTransport):
         late = self.world.disks.late.get(self.node_id)
         if late is not None:
             self._reading = late, self.spawn(late.run())
+        if self.world.disks.are_there:
+            await self._await_seeds()
         self.is_open = True
         self.handle(Enter())
+
+    async def _await_seeds(self) -> None:
+        """What server/founding.py does. Like a headless Service, the seeds name the nodes that exist."""
+        while self.world.has_complete_seeds:
+            members = (member.node_id for member in self.core.members if member.is_reachable)
+            statuses = await self.node.agreement.statuses(members)
+            evidence = evidence_needed(self.node_id, statuses)
+            missing = [node.address for node in self.world.nodes.values() if node.node_id not in statuses]
+            if evidence is Evidence.NONE or not missing:
+                return
+            if evidence is not Evidence.RESPONSE and not any(
+                await asyncio.gather(*map(self._is_silent, missing))
+            ):
+                return
+            await asyncio.sleep(1)
+
+    async def _is_silent(self, address: str) -> bool:
+        try:
+            await self.world.network.call(self.address, address, 1_000, lambda _: asyncio.sleep(0))
+        except PeerUnreachable as failure:
+            return not failure.is_refused
+        return False
 
     def _settled(self) -> None:
         if self.core.local.phase is Phase.WARMING:
@@ -363,6 +389,8 @@ class World:
         self._addresses = 0
         self.disks = Disks(Random(seed))
         self.disks.are_there = has_disks
+        self.has_complete_seeds = True
+        """If False, starting nodes do not know of the nodes that they cannot reach."""
         self.may_miss = False
         """Whether both owners of an entry may be away, to return with it."""
         self.may_be_old = False

@@ -294,20 +294,23 @@ class _Succession:
         needs_disk = guarantee is not Guarantee.VOLATILE and len(counted) > 1
         votes = sum(self._present[each].is_vote_saved or not needs_disk for each in self._attending(counted))
         absent = {node_id for node_id, _ in counted if node_id not in self._present}
+        silent = absent - self._survey.stopped
+        continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
+        if (
+            guarantee is Guarantee.VOLATILE
+            and silent
+            and not continues
+            and self._is_outnumbered(voters, silent)
+        ):
+            return _Quorum.NONE
         if 2 * votes > len(counted) or not counted:
             # Forgotten nodes may have gone on by themselves. The fork shows that, should they ever return.
             is_forced = (
                 guarantee is Guarantee.VOLATILE and self._survey.forgotten and 2 * votes <= len(voters)
             )
             return _Quorum.SURVIVORS if is_forced else _Quorum.MAJORITY
-        silent = len(absent - self._survey.stopped)
         is_informed = not any(map(self._has_gone_on, self._rivals))
-        continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
         if guarantee is Guarantee.VOLATILE:
-            # A silent majority may be serving, and would never hear of these nodes' writes if they stopped.
-            # Restarted nodes know no addresses, and have applied this rule to their seeds instead.
-            if silent > len(self._present) and self._running and not continues:
-                return _Quorum.NONE
             alive = len(absent & self._survey.alive)
             if votes > alive or not alive:
                 return _Quorum.SURVIVORS
@@ -321,6 +324,18 @@ class _Succession:
         is_running_half = 2 * votes == len(counted) and is_informed and has_witness and not silent
         may_go_on = guarantee is Guarantee.DURABLE and (is_running_half or continues)
         return _Quorum.SURVIVORS if may_go_on else _Quorum.NONE
+
+    def _is_outnumbered(self, voters: Voters, silent: set[str]) -> bool:
+        """Whether the silent voters may be what is left of a majority, which expects no writes elsewhere."""
+        were_members = (
+            status.vote.accepted.joined(each, status.process) for each, status in self._present.items()
+        )
+        if not (self._running or any(were_members)):
+            return False  # Restarted nodes know no addresses. They have asked their seeds (joining.py).
+        survey, node_ids = self._survey, dict(voters).keys()
+        # The earlier process of a starting node may have ended on the other side.
+        starting = (node_ids & survey.stopped & survey.statuses.keys()) - survey.ended()
+        return node_ids.isdisjoint(self._present) or len(silent | starting) > len(self._present)
 
     def _attending(self, voters: Voters) -> set[str]:
         """Returns the voters that take part, and remember their earlier votes."""

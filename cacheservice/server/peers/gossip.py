@@ -161,26 +161,21 @@ class Gossip:
         own = {self._core.local.address, *self._own_seeds}
         return [address for address in self._seeds.addresses if address not in own]
 
-    async def silent_seeds(self, node_ids: Collection[str]) -> list[str]:
-        """Returns the seeds and sibling workers at whose addresses none of the given members responds."""
+    async def silent_seeds(self, node_ids: Collection[str], *, or_closed: bool) -> list[str]:
+        """Returns the seeds and sibling workers that neither respond nor refuse connections.
+
+        With `or_closed`, returns all at which none of the given members responds, and unresolved names.
+        """
         reached = {member.address for member in self._core.members if member.node_id in node_ids}
         # A member may advertise another address than the one that its seed resolves to.
-        asked = [address for address in self._seeds.addresses if address not in reached][:_MAX_SENDS]
-        found = await asyncio.gather(*map(self._node_id_at, asked))
-        reached.update(address for address, node_id in zip(asked, found, strict=True) if node_id in node_ids)
-        return self._seeds.missing(reached)
-
-    async def seeds_cut_off(self) -> list[str]:
-        """Returns the seeds that neither respond nor refuse, if they outnumber the reachable machines."""
-        members = [member for member in self._core.members if member.is_reachable]
-        machines = len({member.failure_domain or member.node_id for member in members})
-        missing = self._seeds.missing({member.address for member in members})
-        asked = [address for address in missing if address in self._seeds.addresses][:_MAX_SENDS]
-        if len(asked) <= machines:
-            return []
-        found = await asyncio.gather(*map(self._node_id_at, asked))
-        silent = [address for address, node_id in zip(asked, found, strict=True) if node_id is None]
-        return silent if len(silent) > machines else []
+        asked = [each for each in self._seeds.addresses if each not in reached][:_MAX_SENDS]
+        if self._seeds.missing(reached):
+            for address, node_id in zip(
+                asked, await asyncio.gather(*map(self._node_id_at, asked)), strict=True
+            ):
+                if node_id in node_ids or not (or_closed or node_id is None):
+                    reached.add(address)
+        return [each for each in self._seeds.missing(reached) if or_closed or each in asked]
 
     async def _node_id_at(self, seed: str) -> str | None:
         """Returns the id of this cluster's node at an address; empty if there is none, None if unknown."""

@@ -179,8 +179,10 @@ def test_the_vote_of_a_starting_node_shows_that_a_survivor_has_missed_no_term() 
     nodes = Nodes("abc")
     nodes.update("b", process=1, place=None)
     survey = Survey({name: nodes.statuses[name] for name in "ab"}, stopped=frozenset("b"))
-    draft = successor(survey, frozenset("a"), 9)
+    assert successor(survey, frozenset("a"), 9) is None  # c may have seen b stop, and gone on alone.
+    draft = successor(replace(survey, stopped=frozenset("bc")), frozenset("a"), 9)
     assert draft is not None
+    assert not draft.volatile.rivals
     assert "a" in draft.volatile.disks
 
 

@@ -55,10 +55,10 @@ async def test_a_node_serves_alone_only_once_silent_seeds_have_closed_their_port
     if has_data:
         async with LocalCluster(data_dir=tmp_path):
             pass
-    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
-        seeds = [f"127.0.0.1:{each.getsockname()[1]}" for each in (one, two)]
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        seeds = [NOBODY, f"127.0.0.1:{silent.getsockname()[1]}"]
         server, _ = await joining(stack, node_id="n1", seeds=seeds, data_dir=tmp_path)
-        assert "behind a network partition" in await refused(server)
+        assert f"waits for {seeds[1]}," in await refused(server)
     await until(server._node.ownership.is_serving)
 
 
@@ -66,9 +66,9 @@ async def test_a_seed_may_respond_at_another_address_than_it_advertises(stack: A
     one = await started(stack, advertise=NOBODY)
     one._gossip._seeds = Seeds([], [address_of(one)], lambda _: None)
     one._gossip._seeds._notify()
-    while await one._gossip.silent_seeds(["n1"]):
+    while await one._gossip.silent_seeds(["n1"], or_closed=True):
         pass  # The call may time out on a busy machine.
-    assert await one._gossip.silent_seeds(["n2"]) == [address_of(one)]
+    assert await one._gossip.silent_seeds(["n2"], or_closed=True) == [address_of(one)]
 
 
 def test_each_name_must_resolve_and_respond_in_one_ip_family() -> None:
