@@ -119,7 +119,6 @@ class Agreement:
         self._vote = Vote() if storage is None else storage.vote
         self._is_vote_saved = True
         self._promised_at = -_INFINITE_MS
-        self._proposer = ""
         self._participants: frozenset[str] = frozenset()
         """The participants of the promised term. Only their writes are still stored."""
         self._responded_at: dict[str, int] = {}
@@ -216,7 +215,7 @@ class Agreement:
         self._commit(message.term)
         if message.step is Step.PREPARE and message.ballot > self._vote.promised:
             self._vote = self._vote._replace(promised=message.ballot)
-            self._proposer, self._participants = sender, message.participants
+            self._participants = message.participants
             self._promised_at = self._clock.now_ms()
             self._ownership.lease_until = 0
             await self._save()
@@ -487,11 +486,16 @@ class Agreement:
             self._needs_review.clear()
             is_others_turn = (
                 self._vote.promised != self._ownership.term
-                and self._proposer not in (self._node_id, *self.unreachable)
+                and self._vote.promised % (1 << PROPOSER_BITS) != self._own_bits()
+                and self._participants.isdisjoint(self.unreachable)
                 and self._clock.now_ms() < self._promised_at + self._step_timeout_ms()
             )
             if self._takes_part() and not is_others_turn:
                 await self._review()
+
+    def _own_bits(self) -> int:
+        """Returns the low bits of the terms that this process proposes."""
+        return xxh3_64_intdigest(f"{self._node_id} {self.process}".encode()) % (1 << PROPOSER_BITS)
 
     def _step_timeout_ms(self) -> int:
         return self._timeout_ms + (0 if self._storage is None else SAVE_MS)
@@ -505,8 +509,7 @@ class Agreement:
             if promised_at != self._promised_at or self._node_id not in participants:
                 return False
             highest = max(status.vote.promised for status in survey.statuses.values())
-            own_bits = xxh3_64_intdigest(f"{self._node_id} {self.process}".encode()) % (1 << PROPOSER_BITS)
-            ballot = ((highest >> PROPOSER_BITS) + 1) << PROPOSER_BITS | own_bits
+            ballot = ((highest >> PROPOSER_BITS) + 1) << PROPOSER_BITS | self._own_bits()
             draft, current = successor(survey, participants, ballot), self._ownership.configuration
             if draft is None:
                 self.has_quorum = False

@@ -27,8 +27,6 @@ from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 
 FENCES_PER_REQUEST = 1_000
-VERSION_TIMEOUT_MS = 1_000
-"""Time that a node has to report its version clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +57,7 @@ class Invalidations:
         agreement: Agreement,
         forward_timeout_ms: int,
     ) -> None:
-        self._version_timeout_ms = max(VERSION_TIMEOUT_MS, forward_timeout_ms)
+        self._forward_timeout_ms = forward_timeout_ms
         self._ownership = ownership
         self._agreement = agreement
         self._clock = clock
@@ -115,7 +113,7 @@ class Invalidations:
     async def _invalidate(
         self, kind: FenceKind, pattern: str, timeout_ms: int, deadline: int
     ) -> InvalidationResult:
-        version_timeout_ms = min(self._version_timeout_ms, max(1, timeout_ms // 3))
+        version_timeout_ms = min(self._forward_timeout_ms, max(1, timeout_ms // 3))
         unreachable: list[str] = []
 
         async def highest_version(above: int) -> int:
@@ -177,7 +175,7 @@ class Invalidations:
         for fence in fences:
             if self._shard.fence(fence):
                 self._received.append(fence)
-                durable = self._wait_durable(fence, self._version_timeout_ms) or durable
+                durable = self._wait_durable(fence, self._forward_timeout_ms) or durable
                 removed += await self._remove(fence)
             elif self._in_flight:  # The sweep of this fence, or of a later one, may not have ended.
                 await asyncio.wait(self._in_flight)
