@@ -125,6 +125,7 @@ nav:
   - Design:
       - repository/ARCHITECTURE.md
       - Replication: design/replication.md
+      - Consistency state: design/consistency-state.md
       - Membership: design/membership.md
       - Storage engine: design/storage.md
       - Transports: design/transports.md
