@@ -40,11 +40,13 @@ _reserved_ports: list[int] = []
 
 def wait_until(condition: Callable[[], object], description: str, seconds: float = DEADLINE_SECONDS) -> None:
     """Polls until `condition()` is true. After `seconds`, raises TimeoutError with the description."""
-    deadline = time.monotonic() + seconds
+    started = time.monotonic()
     while not condition():
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - started
+        if waited > seconds:
             raise TimeoutError(f"not within {seconds} s: {description}")
-        time.sleep(0.02)
+        # Most conditions call nodes. Backing off makes a long wait cheap, and at most 2% longer.
+        time.sleep(min(max(0.02, waited / 50), 0.2))
 
 
 def free_port(count: int = 1) -> int:
