@@ -233,7 +233,7 @@ async def tell(kind: str, seed: int) -> tuple[list[str], list[BaseException]]:
 
 @pytest.mark.parametrize(
     "kind",
-    [pytest.param(kind, marks=pytest.mark.slow) if kind == "strict-transactions" else kind for kind in KINDS],
+    [kind if kind in ("overlap", "strict") else pytest.param(kind, marks=pytest.mark.slow) for kind in KINDS],
 )
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 2 + 5 * SEEDS // len(KINDS)))])
 def test_promises_hold(kind: str, seed: int) -> None:

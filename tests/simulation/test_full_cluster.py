@@ -115,6 +115,7 @@ def test_nothing_is_lost_if_each_primary_has_just_enough_room(value_bytes: int) 
     run(story())
 
 
+@pytest.mark.slow
 def test_what_is_read_most_outlives_its_owner() -> None:
     async def story() -> None:
         world = await full_world()

@@ -85,7 +85,8 @@ def test_without_trouble_every_message_arrives() -> None:
     assert (had > 3_000, lost, gaps) == (True, 0, 0)
 
 
-@pytest.mark.parametrize("kind", ["topology", pytest.param("network", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["topology", "network"])
 def test_most_messages_arrive_despite_faults(kind: str) -> None:
     had, lost, gaps = run(story(0, kind, 120))
     assert had > (2 if kind == "network" else 20) * lost
