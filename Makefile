@@ -5,11 +5,14 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
-PYTEST := $(BIN)/python -m pytest --quiet --durations 10 --dist worksteal --numprocesses
+REPORT = $@
+PYTEST = $(BIN)/python -m pytest --quiet --durations 10 --junit-xml="$(CURDIR)/build/reports/$(REPORT).xml" --dist worksteal --numprocesses
 # Tests use a build without the C compiler's optimisations, which take most of the time to compile.
 BUILD := build/$(if $(SOAK),compiled,unoptimised)
 FAST_TESTS := tests/unit tests/simulation tests/faults tests/fuzz benchmarks/tests/test_operations.py
 COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence resp rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py tests/e2e/resp/test_against_valkey.py
+# These never wait for a real clock, so they pass with any share of a core.
+MODEL_TESTS := tests/model tests/simulation tests/unit/membership
 export TRACES_DIR ?= $(CURDIR)/../shared/traces
 export PATH := $(CURDIR)/.tools/kubernetes/bin:$(PATH):$(CURDIR)/.tools/valkey/bin
 # Otherwise each of the hundreds of processes that the tests start would compile all source again.
@@ -17,11 +20,11 @@ unexport PYTHONDONTWRITEBYTECODE
 # uv takes a tenth of pip's time, but ignores pip's settings. So pip installs for users with their own index, and if uv fails.
 install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --quiet --python $(BIN)/python --editable '.[server,$(1)]'; } || $(PIP) --editable '.[server,$(1)]'
 # Makes the targets one after another, even if one fails, and prints how long each took.
-each = (for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-directory $$target || failed=1; echo "== $$target: $$(($$(date +%s) - began)) s"; done; exit $${failed:-0})
+each = (mkdir -p build/reports; for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-directory $$target || failed=1; echo "== $$target: $$(($$(date +%s) - began)) s, until $$(date +%T)" | tee -a build/reports/steps.txt; done; exit $${failed:-0})
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo test test-all test-rest unit newest compiled slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
+.PHONY: help run demo test test-all test-rest prepare unit newest compiled models slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -31,20 +34,26 @@ demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for
 	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT)
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
 test-all: test test-rest ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 for longer runs)
-# The compiler and mypy use the time in which tests of real processes wait. Two test runs never share the cores.
+# Work without time limits uses the cores while other tests wait. Two runs of tests with time limits never share them.
 test-rest: $(VENV)/dev .venv-proto/done .tools/done
-	@$(call each,$(BUILD)/made types,nice -n 5) & $(call each,network slow) || failed=1; wait $$! || failed=1; \
-	    $(call each,compiled newest alone)
+	@$(call each,$(BUILD)/made prepare,nice -n 7) & builds=$$!; $(call each,models types,nice -n 10) & checks=$$!; \
+	    $(call each,network slow) || failed=1; wait $$builds || failed=1; \
+	    $(call each,compiled newest) || failed=1; wait $$checks || failed=1; $(call each,alone)
+# Installs, and fills the caches of bytecode, pytest and Hypothesis, which each worker would otherwise do for itself.
+prepare:
+	PYTEST_ADDOPTS=--collect-only $(MAKE) --keep-going compiled newest > /dev/null
 
 unit: $(VENV)/test ## Run the fast tests
 	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
 newest: ## Run the fast tests on Python 3.15 (needs micromamba)
 	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
-	$(MAKE) unit VENV=build/venv-newest PYTHON=build/python/bin/python
+	$(MAKE) unit REPORT=$@ VENV=build/venv-newest PYTHON=build/python/bin/python
 compiled: $(BUILD)/made .tools/done ## Compile the hot path (needs a C compiler), and run its fast and slow tests
-	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 --dist loadgroup -m "not simulation" $(COMPILED_TESTS)
+	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 $(if $(SOAK),--dist loadgroup) -m "not simulation" $(COMPILED_TESTS)
+models: $(VENV)/dev ## Run the model checker and the slow simulations
+	EXAMPLES=full $(PYTEST) 0 -m "(slow or hypothesis) and not simulation" --timeout 1500 $(MODEL_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done ## Run the other slow tests, and the end-to-end tests
-	EXAMPLES=full $(PYTEST) 4 -m "(slow or hypothesis or e2e) and not (simulation or network or alone)" $(COMPILED_TESTS:%=--ignore %) --timeout 600
+	EXAMPLES=full $(PYTEST) 4 -m "(slow or hypothesis or e2e) and not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
 network: $(VENV)/dev .tools/done ## Run the tests with network faults and pods (needs root)
 	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
 alone: $(VENV)/dev .tools/done ## Run the tests that need an otherwise idle machine (needs root)

@@ -17,6 +17,7 @@ from tests.effort import FULL_EXAMPLES, SOAK
 from tests.steady_time import SteadyTime
 
 ROOT = Path(__file__).resolve().parents[1]
+_CPU_AT_SETUP = pytest.StashKey[float]()
 
 # A shell starts background jobs with SIGINT ignored, and the tests' child processes would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -42,6 +43,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(10_000, 3, 3)
         gc.enable()
 
 
@@ -61,6 +63,25 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
         if seed != first_seeds.setdefault(item.nodeid.partition("[")[0], seed):
             item.add_marker(pytest.mark.slow)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
+    item.stash[_CPU_AT_SETUP] = _cpu_seconds()
+    return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
+    """Adds the test's CPU time to the JUnit report. Its wall time depends on what runs beside it."""
+    yield
+    item.user_properties.append(("cpu_seconds", round(_cpu_seconds() - item.stash[_CPU_AT_SETUP], 2)))
+
+
+def _cpu_seconds() -> float:
+    """Of this process, and of its children that have exited."""
+    used = os.times()
+    return used.user + used.system + used.children_user + used.children_system
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import sys
 from collections.abc import Callable
 
@@ -13,8 +14,12 @@ def python() -> list[str]:
 
 
 def go() -> list[str]:
-    """Go keeps the executable in its build cache, so concurrent test processes share it."""
-    return [go_program.go("tool", "-n", "adapter").strip()]
+    """`go tool` would ignore the compiler flags in GOFLAGS, and so compile gRPC a second time."""
+    program = str(go_program.ROOT / "build/go-adapter")
+    with open(__file__) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Tests run in several processes.
+        go_program.go("build", "-o", program, "./internal/adapter")
+    return [program]
 
 
 def typescript() -> list[str]:

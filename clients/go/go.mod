@@ -17,5 +17,3 @@ require (
 	golang.org/x/sys v0.48.0 // indirect
 	golang.org/x/text v0.42.0 // indirect
 )
-
-tool cacheservice/internal/adapter

@@ -16,7 +16,11 @@ SOURCES = Path(__file__).with_name("go_client")
 CLIENT = ROOT / "clients" / "go"
 BUILD_SECONDS = 600
 """For a machine that has to fetch and compile gRPC first."""
-GO_SETTINGS = {"GOFLAGS": "-mod=readonly -buildvcs=false", "GOTOOLCHAIN": "local", "GOWORK": "off"}
+GO_SETTINGS = {
+    "GOFLAGS": f"{os.environ.get('GOFLAGS', '')} -mod=readonly -buildvcs=false",
+    "GOTOOLCHAIN": "local",
+    "GOWORK": "off",
+}
 
 
 def built(folder: Path, tools: Path) -> Path:

@@ -113,7 +113,7 @@ def install(folder: Path) -> list[str]:
             uv("pip", "install", "-q", "--python", f"{folder}/bin/python", "-r", f"{folder}/requirements.txt")
             return [f"{folder}/bin/python", "-E", f"{folder}/programs.py"]
         case "go":
-            build(installed("go"), "build", "-gcflags=github.com/...=-N -l -dwarf=false", "-ldflags=-s")
+            build(installed("go"), "build")
             return [f"{folder}/programs"]
         case "node":
             build(installed("npm"), "install", "--no-audit", "--no-fund", "--ignore-scripts")
