@@ -13,6 +13,9 @@ from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import shared_ring
 
+OUTDATED_TERM: Final = -1
+"""The term of a write that was sent before keys last got new holders. Such a write is refused."""
+
 
 class Holders:
     """The members that hold a key during one term. Keys with the same owners share one object."""
@@ -177,8 +180,8 @@ class Ownership:
         self._shard.makes_deltas = self.needs_replication
 
     def term_at(self, sent_at: int) -> int:
-        """Returns the current term, or -1 if keys have got new holders since `sent_at`, a `Clock.now_ms`."""
-        return self.term if self.term and sent_at >= self._holders_changed_at else -1
+        """Returns the current term, or OUTDATED_TERM if keys have moved since `sent_at`, a `Clock.now_ms`."""
+        return self.term if self.term and sent_at >= self._holders_changed_at else OUTDATED_TERM
 
     def has_new_holders_since(self, term: int) -> bool:
         """Whether to refuse a write that was sent in `term`; False for 0, which means unknown.
