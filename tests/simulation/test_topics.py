@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from random import Random
 
 import pytest
 
+from cacheservice.errors import OutcomeUnknown
+from cacheservice.node.cluster.transport import PeerUnreachable
 from tests.simulation.marks import SEEDS
 from tests.simulation.test_elasticity import QUIET_SECONDS, Chaos
-from tests.simulation.topics import Publisher, Reader, TopicWorld, check
+from tests.simulation.topics import Publisher, Reader, SimTransport, TopicNode, TopicWorld, check
 from tests.simulation.virtual_time import run
 
 TOPICS = ("a", "b", "c", "d")
@@ -77,6 +80,30 @@ async def story(seed: int, kind: str, seconds: float) -> tuple[int, int, int]:
         raise
     finally:
         world.stop()
+
+
+def test_a_message_on_a_broken_link_fails_only_once_it_has_expired(monkeypatch: pytest.MonkeyPatch) -> None:
+    expiries: list[float] = []
+
+    async def break_link(_: SimTransport, node_id: str, *_message: object, timeout_ms: int) -> int:
+        expiries.append(asyncio.get_running_loop().time() + timeout_ms / 1_000)
+        raise PeerUnreachable(node_id, "connection reset", maybe_executed=True)
+
+    async def publish() -> None:
+        world = TopicWorld(1, 2)
+        try:
+            await world.until_whole(30)
+            for node in world.nodes.values():
+                assert isinstance(node, TopicNode)
+                assert node.topics is not None
+                with suppress(OutcomeUnknown):
+                    await node.topics.publish("a", b"", 2_000)
+            assert asyncio.get_running_loop().time() >= max(expiries)
+        finally:
+            world.stop()
+
+    monkeypatch.setattr(SimTransport, "publish", break_link)
+    run(publish())
 
 
 @pytest.mark.slow

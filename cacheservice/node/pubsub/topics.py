@@ -95,6 +95,7 @@ class Topics:
         """Publishes a message. Returns the number of subscribers that it was queued for.
 
         Raises OutcomeUnknown if the owner did not respond, so that subscribers may or may not get it.
+        The attempt has expired by then, and cannot follow the caller's next request.
         """
         return self._publish(topic, value, self._clock.now_ms() + timeout_ms)
 
@@ -108,10 +109,12 @@ class Topics:
                 if owner == self._peers.node_id:
                     return self.primary.publish(topic, value)
                 left = attempt_ms(deadline - self._clock.now_ms(), self._forward_timeout_ms, len(value))
+                expires_at = self._clock.now_ms() + left
                 return await self._transport.publish(owner, topic, value, timeout_ms=left)
             except PeerUnreachable as failure:
                 self._peers.failed(failure, left)
                 if failure.maybe_executed:
+                    await asyncio.sleep(max(0, expires_at + 1 - self._clock.now_ms()) / 1_000)
                     why = f"{failure}; subscribers may or may not get the message"
                     raise OutcomeUnknown(why, node=owner) from None
                 unreachable.add(owner)
