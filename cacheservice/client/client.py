@@ -710,8 +710,10 @@ class Client(Commands[Value]):
         self._rebind()
         return None if self._opened is None else look(self._opened)
 
-    async def _pause(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+    async def _pass_barrier(self, deadline: float) -> None:
+        await asyncio.sleep(0)  # A call that has just been cancelled must first record its attempt.
+        if (barrier := self._inspect(lambda router: router.barrier(deadline))) is not None:
+            await barrier
 
     async def _call(self, rpc: Callable[[NodeStubs, float], Awaitable[T]], **options: Any) -> T:
         self._rebind()
@@ -719,13 +721,7 @@ class Client(Commands[Value]):
         return await super()._call(rpc, **options)
 
     async def _attempt(
-        self,
-        rpc: Callable[[NodeStubs, float], Awaitable[Any]],
-        name: str,
-        node: NodeStubs,
-        timeout: float,
-        *,
-        is_topic: bool = False,
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], node: NodeStubs, timeout: float
     ) -> Any:
         """The attempt outlives a cancelled caller, so that later calls wait only for its response."""
         loop = asyncio.get_running_loop()
@@ -739,7 +735,7 @@ class Client(Commands[Value]):
         try:
             return await asyncio.shield(response)
         except (asyncio.CancelledError, CallFailed):
-            call = AbandonedCall(name, is_topic, expires_at, response)
+            call = AbandonedCall(expires_at, response)
             if call.is_in_flight and not self._is_closed:
                 self._router().abandon_call(call)
             raise

@@ -11,8 +11,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from math import inf
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
+from cacheservice.client.batching.abandoned import UnansweredWrite
 from cacheservice.client.batching.batch import (
     Deadlines,
     LookupBatch,
@@ -20,7 +22,7 @@ from cacheservice.client.batching.batch import (
     OperationBatch,
     UnaryOperation,
 )
-from cacheservice.client.batching.router import CHECK_SECONDS, Operations, Router
+from cacheservice.client.batching.router import Operations, Router
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes, is_inconclusive
 from cacheservice.client.cluster.placement import Placement
@@ -116,18 +118,12 @@ class Commands(ABC, Generic[Value]):
         """Calls `look` with exclusive access to the router. Returns None if there is no router."""
 
     @abstractmethod
-    async def _pause(self, seconds: float) -> None:
-        """Sleeps while the router goes on."""
+    async def _pass_barrier(self, deadline: float) -> None:
+        """Waits for `Router.barrier`."""
 
     @abstractmethod
     async def _attempt(
-        self,
-        rpc: Callable[[NodeStubs, float], Awaitable[Any]],
-        name: str,
-        node: NodeStubs,
-        timeout: float,
-        *,
-        is_topic: bool = False,
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], node: NodeStubs, timeout: float
     ) -> Any:
         """Sends one attempt of an invalidation or a message; see `AbandonedCall`."""
 
@@ -555,7 +551,7 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("invalidate_tag"):
             request = pb.InvalidateTagRequest(tag=checked_text("tag", tag))
             return await self._invalidate(
-                "", lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout)
+                lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout)
             )
 
     async def invalidate_prefix(self, prefix: str) -> Invalidated:
@@ -563,7 +559,7 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
             return await self._invalidate(
-                prefix, lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout)
+                lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout)
             )
 
     async def flush_all(self) -> Invalidated:
@@ -581,17 +577,11 @@ class Commands(ABC, Generic[Value]):
             return await node.admin.Flush(request, timeout=deadline - now())
 
         with self._telemetry.span("flush_all"):
-            return await self._invalidate("", flush)
+            return await self._invalidate(flush)
 
-    async def _invalidate(
-        self, prefix: str, rpc: Callable[[NodeStubs, float], Awaitable[Any]]
-    ) -> Invalidated:
-        """Makes a call that may remove any key with the prefix."""
-        waited = await self._await_abandoned(lambda key: key.startswith(prefix))
+    async def _invalidate(self, rpc: Callable[[NodeStubs, float], Awaitable[Any]]) -> Invalidated:
         with self._invalidating():
-            response = await self._call(
-                partial(self._attempt, rpc, prefix), idempotent=True, extra_seconds=-waited
-            )
+            response = await self._call_irrevocable(rpc, idempotent=True)
         return Invalidated(response.removed, tuple(response.unreachable))
 
     async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
@@ -607,7 +597,7 @@ class Commands(ABC, Generic[Value]):
         """Sends a message to the topic's subscribers, and returns their number.
 
         Messages are not kept, and have at most 1 MiB. Raises OutcomeUnknown if the message may or may not
-        have been sent; it is never sent twice.
+        have been sent; it is never sent twice. A node has half of the timeout to respond.
         """
         with self._telemetry.span("publish"):
             topic = checked_text("topic", topic)
@@ -616,15 +606,7 @@ class Commands(ABC, Generic[Value]):
             def send(node: NodeStubs, timeout: float) -> Awaitable[topics_pb2.PublishResponse]:
                 return node.topics.Publish(request, timeout=timeout)
 
-            waited = await self._wait_while(
-                lambda router: router.abandoned.has_call_for(topic, is_topic=True)
-            )
-            response = await self._call(
-                partial(self._attempt, send, topic, is_topic=True),
-                idempotent=False,
-                first=self._primary(topic),
-                extra_seconds=-waited,
-            )
+            response = await self._call_irrevocable(send, idempotent=False, first=self._primary(topic))
             return int(response.subscribers)
 
     # Sending
@@ -654,13 +636,34 @@ class Commands(ABC, Generic[Value]):
         idempotent: bool,
         first: str | None = None,
         extra_seconds: float = 0,
+        max_attempt: float = inf,
     ) -> Response:
         """Makes a unary call to any node, preferably the one at the address `first`.
 
         Its timeout is `extra_seconds` seconds more than the client's, or less if that is negative.
         """
         return await self.nodes.call(
-            rpc, idempotent=idempotent, timeout=self._timeout + extra_seconds, first=first
+            rpc,
+            idempotent=idempotent,
+            timeout=self._timeout + extra_seconds,
+            first=first,
+            max_attempt=max_attempt,
+        )
+
+    async def _call_irrevocable(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], *, idempotent: bool, first: str | None = None
+    ) -> Any:
+        """Sends an invalidation or a message.
+
+        Later writes must wait until a lost attempt has expired, so it leaves them half of the timeout.
+        """
+        waited = await self._await_abandoned()
+        return await self._call(
+            partial(self._attempt, rpc),
+            idempotent=idempotent,
+            first=first,
+            extra_seconds=-waited,
+            max_attempt=self._timeout / 2,
         )
 
     def _execute(
@@ -687,7 +690,7 @@ class Commands(ABC, Generic[Value]):
     ) -> Any:
         first = self._inspect(lambda router: router.stream(key).address) or ""
         if kind is not LookupBatch:
-            extra_seconds -= await self._wait_while(lambda router: router.blocks(key), extra_seconds)
+            extra_seconds -= await self._await_abandoned(extra_seconds)
         call, timeout = UnaryOperation(operation), self._timeout + extra_seconds
         deadline = self.nodes.time() + timeout
         try:
@@ -701,29 +704,16 @@ class Commands(ABC, Generic[Value]):
                 call.is_retry or is_inconclusive(error)
             )
             if call.request_id and not is_settled:
-                self._inspect(lambda router: router.abandon(key, call.request_id, deadline))
+                expires_at = min(deadline, self.nodes.time() + call.timeout)
+                write = UnansweredWrite(key, call.request_id, call.node, expires_at)
+                self._inspect(lambda router: router.abandon(write))
             raise
 
-    async def _await_abandoned(self, is_written: Callable[[str], bool]) -> float:
-        """Waits for the writes of these keys that have been abandoned so far. Returns the seconds waited."""
-
-        def is_blocked(router: Router) -> bool:
-            nonlocal is_written
-            keys = router.blocked_keys(is_written)
-            is_written = keys.__contains__
-            return bool(keys)
-
-        return await self._wait_while(is_blocked)
-
-    async def _wait_while(self, is_blocked: Callable[[Router], bool], extra_seconds: float = 0) -> float:
+    async def _await_abandoned(self, extra_seconds: float = 0) -> float:
         """Returns the seconds waited. Raises DeadlineExceeded after the timeout plus `extra_seconds`."""
-        began, waited = self.nodes.time(), 0.0
-        await self._pause(0)  # A call that has just been cancelled must first record its attempt.
-        while self._inspect(is_blocked):
-            await self._pause(CHECK_SECONDS)
-            if (waited := self.nodes.time() - began) >= self._timeout + extra_seconds:
-                raise DeadlineExceeded("an earlier call for the key or topic did not end in time")
-        return waited
+        began = self.nodes.time()
+        await self._pass_barrier(began + self._timeout + extra_seconds)
+        return self.nodes.time() - began
 
     def _primary(self, key: str) -> str | None:
         """Returns the address of the key's primary, or None while the ring is unknown."""

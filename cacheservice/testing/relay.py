@@ -25,6 +25,10 @@ class Relay:
         self.cuts_at = b""
         self.cut_data: list[bytes] = []
         """The data that each cut has kept from its receiver."""
+        self.holds_at: bytes | None = None
+        """The next data that contains this waits for `release`, with all that follows on its connection."""
+        self.is_holding = False
+        self._released = asyncio.Event()
         self._times_forgotten = 0
 
     @classmethod
@@ -32,8 +36,14 @@ class Relay:
         relay = cls(to)
         listening = await asyncio.start_server(relay._serve, "127.0.0.1", 0)
         stack.callback(listening.close)
+        stack.callback(relay.release)
         relay.port = listening.sockets[0].getsockname()[1]
         return relay
+
+    def release(self) -> None:
+        """Delivers the data that `holds_at` has held back."""
+        self.is_holding = False
+        self._released.set()
 
     def forget(self) -> None:
         """Drops all further data on open connections, like a firewall that lost its state. New ones work."""
@@ -61,6 +71,10 @@ class Relay:
                 self.cuts -= 1
                 self.cut_data.append(data)
                 break
+            if self.holds_at is not None and self.holds_at in data:
+                self.holds_at, self.is_holding = None, True
+                self._released.clear()
+                await self._released.wait()
             is_lost = is_lost or self.swallows or times_forgotten != self._times_forgotten
             if not is_lost:
                 writer.write(data)

@@ -37,7 +37,9 @@ Promises under faults, for collections too (docs/consistency.md has their condit
      majority respond with UNAVAILABLE, and a full namespace with RESOURCE_EXHAUSTED.
   4. With journal = "write", an acknowledged write survives as long as one disk that has it. A key whose holders
      are all away is UNAVAILABLE.
-  5. A request that its caller has given up does not take effect after a later one of that caller.
+  5. A request that its caller has given up does not take effect after a later one of that caller, whatever
+     their keys. For this, a client gives each write a deadline on the node's clock, and sends no new write while
+     an abandoned one has neither got a response, nor expired, nor been revoked.
 """
 
 from cacheservice.v1 import collections_pb2 as _collections_pb2

@@ -351,6 +351,14 @@ func (b *batch) isInDoubt(row int) bool {
 	return !b.expires.IsZero() && isTransient(err) && !isResend(err) && !errors.Is(err, errTooFewMembers)
 }
 
+// lostUntil returns when a batch without a response expires. After a response, no node executes its rows.
+func (b *batch) lostUntil() time.Time {
+	if b.response != nil {
+		return time.Time{}
+	}
+	return b.expires
+}
+
 // clock is a lower bound of a node's monotonic clock (Cristian, "Probabilistic Clock Synchronization", 1989).
 type clock struct {
 	ms       uint64

@@ -12,6 +12,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -38,7 +39,7 @@ type call struct {
 	err     error
 	tried   []*node
 	retry   *retry    // Set once an attempt of a write may have been executed.
-	expires time.Time // When the last such attempt expires.
+	expires time.Time // When the last attempt without a response expires.
 }
 
 func (c *call) result() *pb.KeyResult { return c.batch.response.GetOperations().Results[c.row] }
@@ -65,14 +66,18 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
+	var heldBack error
+	if slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil }) {
+		heldBack = c.abandoned.wait(ctx)
+	}
 	for _, call := range calls {
 		if call.err = checkText("key", call.key, maxKeyBytes); call.err == nil && call.attempt != nil {
-			call.err = c.abandoned.waitForKey(ctx, call.key)
+			call.err = heldBack
 		}
 		call.finished = call.err != nil
 	}
 	parent := traceparent(ctx)
-	for round, now := 0, began; c.interrupted(ctx) == nil; round, now = round+1, time.Now() {
+	for round, now := 0, time.Now(); c.interrupted(ctx) == nil; round, now = round+1, time.Now() {
 		timeout := c.attemptTimeout(now.Sub(began), deadline.Sub(now))
 		for _, call := range calls {
 			if !call.finished {
@@ -124,7 +129,7 @@ func (c *cluster) evaluate(call *call, enqueued time.Time) {
 	call.batch = nil
 	c.releaseUnused(b, call.row)
 	if call.attempt != nil && b.isInDoubt(call.row) {
-		call.expires = later(call.expires, b.expires)
+		call.expires = later(call.expires, b.lostUntil())
 		if call.retry == nil {
 			call.retry = &retry{&pb.Attempt{RequestId: b.requestID + uint64(call.row)}, enqueued}
 			call.kind, *call.attempt = operations, call.retry.attempt
@@ -156,9 +161,9 @@ func (c *cluster) giveUp(call *call, interruption error) {
 	}
 	switch {
 	case mayExecute:
-		c.abandoned.add(&c.abandoned.keys, call.key, func() {
-			if b != nil && await(c.life, b.done) && b.isInDoubt(row) {
-				sleep(c.life, time.Until(b.expires))
+		c.abandoned.add(func() {
+			if b != nil && await(c.life, b.done) {
+				sleep(c.life, time.Until(b.lostUntil()))
 			}
 			sleep(c.life, time.Until(expires))
 		})
@@ -206,35 +211,67 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 	return withLastError(c.interrupted(ctx), err)
 }
 
+// invalidation makes one call of an rpc that removes entries, and returns their number.
+type invalidation func(context.Context, pb.CacheServiceClient) (int, error)
+
 // invalidate runs an invalidation that may affect all keys with the prefix. It has no request id, so later writes
-// wait until each attempt without a response has expired.
-func (c *cluster) invalidate(ctx context.Context, prefix string, rpc func(context.Context, pb.CacheServiceClient) error) error {
+// wait until each attempt has a response or has expired. An attempt outlives a cancelled caller to get that response.
+func (c *cluster) invalidate(ctx context.Context, prefix string, rpc invalidation) (removed int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	defer c.loads.forgetPrefix(prefix)
-	if err := c.abandoned.waitForPrefix(ctx, prefix); err != nil {
-		return err
+	if err := c.abandoned.wait(ctx); err != nil {
+		return 0, err
 	}
-	return c.unary(ctx, prefix, 0, func(ctx context.Context, n *node) error {
-		expires, _ := ctx.Deadline()
-		deadlines := map[string]string{} // By clock: behind a load balancer, each call may reach another node.
-		for header := "unknown"; ; header = strings.Join(slices.Collect(maps.Values(deadlines)), ",") {
-			err := rpc(metadata.AppendToOutgoingContext(ctx, "cacheservice-deadline", header), pb.NewCacheServiceClient(n.conn))
-			if err == nil {
-				return nil
-			}
-			refusal := fromStatus(status.Convert(err))
-			ms, noReading := strconv.ParseUint(refusal.Metadata["clock_ms"], 10, 63)
-			if noReading != nil {
-				if len(deadlines) > 0 && isTransient(refusal) {
-					c.abandoned.add(&c.abandoned.prefixes, prefix, func() { sleep(c.life, time.Until(expires)) })
-				}
-				return err
-			}
-			id := refusal.Metadata["clock_id"]
-			deadlines[id] = fmt.Sprintf("%s=%d", id, clock{ms, time.Now()}.at(expires))
+	err = c.unary(ctx, prefix, 0, func(ctx context.Context, n *node) error {
+		attempt := &invalidationAttempt{done: make(chan struct{})}
+		go attempt.run(ctx, n, rpc)
+		ended := await(ctx, attempt.done)
+		if !ended || attempt.err != nil {
+			c.abandoned.add(func() {
+				<-attempt.done
+				sleep(c.life, time.Until(attempt.lostUntil))
+			})
 		}
+		if !ended {
+			return status.FromContextError(ctx.Err()).Err()
+		}
+		removed = attempt.removed
+		return attempt.err
 	})
+	return removed, err
+}
+
+type invalidationAttempt struct {
+	done      chan struct{} // The other fields may be read once it is closed.
+	removed   int
+	err       error
+	lostUntil time.Time // When it expires, if it may still be executed.
+}
+
+// run reads the node's clock, and sends the invalidation with the caller's deadline on that clock.
+func (a *invalidationAttempt) run(caller context.Context, n *node, rpc invalidation) {
+	defer close(a.done)
+	expires, _ := caller.Deadline()
+	ctx, cancel := context.WithDeadline(context.WithoutCancel(caller), expires)
+	defer cancel()
+	stub := pb.NewCacheServiceClient(n.conn)
+	deadlines := map[string]string{} // By clock: behind a load balancer, each call may reach another node.
+	a.removed, a.err = rpc(metadata.AppendToOutgoingContext(caller, "cacheservice-deadline", "unknown"), stub)
+	for a.err != nil {
+		refusal := fromStatus(status.Convert(a.err))
+		ms, noReading := strconv.ParseUint(refusal.Metadata["clock_ms"], 10, 63)
+		if noReading != nil {
+			if len(deadlines) > 0 && (isTransient(refusal) || status.Code(a.err) == codes.Canceled) {
+				a.lostUntil = expires
+			}
+			return
+		}
+		id := refusal.Metadata["clock_id"]
+		deadlines[id] = fmt.Sprintf("%s=%d", id, clock{ms, time.Now()}.at(expires))
+		header := strings.Join(slices.Collect(maps.Values(deadlines)), ",")
+		a.removed, a.err = rpc(metadata.AppendToOutgoingContext(ctx, "cacheservice-deadline", header), stub)
+	}
 }
 
 func withLastError(interruption, last error) error {

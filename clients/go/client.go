@@ -203,12 +203,10 @@ func (c *Client) InvalidateTag(ctx context.Context, tag string) (removed int, er
 	if err := checkText("tag", tag, maxTagBytes); err != nil {
 		return 0, err
 	}
-	err = c.cluster.invalidate(ctx, "", func(ctx context.Context, stub pb.CacheServiceClient) error {
+	return c.cluster.invalidate(ctx, "", func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
 		response, err := stub.InvalidateTag(ctx, &pb.InvalidateTagRequest{Tag: tag})
-		removed = int(response.GetRemoved())
-		return err
+		return int(response.GetRemoved()), err
 	})
-	return removed, err
 }
 
 // InvalidatePrefix removes all entries whose keys start with the prefix, which must not be empty. It returns how many
@@ -219,10 +217,8 @@ func (c *Client) InvalidatePrefix(ctx context.Context, prefix string) (removed i
 	if err := checkText("prefix", prefix, maxKeyBytes); err != nil {
 		return 0, err
 	}
-	err = c.cluster.invalidate(ctx, prefix, func(ctx context.Context, stub pb.CacheServiceClient) error {
+	return c.cluster.invalidate(ctx, prefix, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
 		response, err := stub.InvalidatePrefix(ctx, &pb.InvalidatePrefixRequest{Prefix: prefix})
-		removed = int(response.GetRemoved())
-		return err
+		return int(response.GetRemoved()), err
 	})
-	return removed, err
 }

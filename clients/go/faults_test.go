@@ -121,6 +121,15 @@ func TestCancelledWriteDoesNotUndoALaterOne(t *testing.T) {
 	})
 }
 
+func TestCancelledWriteDoesNotFollowOneOfAnotherKey(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.slowRequests.Store(1)
+		f.is(errorOf(f.cache.Set(f.cancelledSoon(), f.key, "late")), context.Canceled)
+		must(f.client.Delete(f.ctx, "other"))
+		f.equal(f.isMissing(), false)
+	})
+}
+
 func TestIncrementThatIsCancelledInTheQueueDoesNotHappen(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.slowRequests.Store(2)

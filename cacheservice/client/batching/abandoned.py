@@ -1,52 +1,71 @@
-"""Holds later writes back while an attempt that was given up may still be executed.
+"""The attempts that may still be executed, although their callers have given up. Later writes wait for them.
 
 A revocation is a retry with the write's request id that changes nothing. Its completion record keeps the
-write from being executed afterwards. It is sent only if the key is written again before the attempt expires.
+write from being executed afterwards. It is sent only if a later write waits.
 Invalidations and messages have no request ids, so their attempts must get a response, or expire.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from cacheservice.client.batching.batch import Batch
 from cacheservice.client.batching.callers import Future
 from cacheservice.client.cluster.nodes import NO_RESPONSE, error_of
-from cacheservice.errors import InvalidArgument, OutcomeUnknown, Unavailable
+from cacheservice.errors import InvalidArgument
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.collections_pb2 import Attempt
 
 _NO_SUCH_VERSION = 1
 
-Send = Callable[[str, pb.KeyOperation], Future[Any]]
-"""Executes a key's revocation, ahead of the writes that wait for it."""
-
 
 @dataclass(slots=True)
-class _Write:
+class UnansweredWrite:
+    """A write of one key, with an attempt at the address `node` that got no response."""
+
+    key: str
+    request_id: int
+    node: str
     expires_at: float
-    caller: Future[Any] | None
+    caller: Future[Any] | None = None
     """The caller's result; None once it has given up."""
-    is_being_revoked: bool = False
-    error: BaseException | None = None
-    """Why the last revocation failed."""
+    revocation: Future[Any] | None = None
+    """The result of the last revocation."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        return (self.caller is None or self.caller.done()) and not self.is_stopped
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a retry or a revocation has left a completion record."""
+        caller, revocation = self.caller, self.revocation
+        if caller is not None and caller.done() and not caller.cancelled() and caller.exception() is None:
+            return True
+        if revocation is None or not revocation.done():
+            return False
+        # InvalidArgument means that the id has a record already: the write itself came first.
+        return revocation.exception() is None or isinstance(revocation.exception(), InvalidArgument)
+
+    def revoke(self, result: Future[Any]) -> pb.KeyOperation:
+        """Returns the operation that revokes the write. Its response must go to `result`."""
+        self.revocation = result
+        result.add_done_callback(lambda done: done.exception())  # Or asyncio would log a failure.
+        attempt = Attempt(request_id=self.request_id, retry_window_ms=1)
+        return pb.KeyOperation(
+            delete=pb.DeleteRequest(key=self.key, if_version=_NO_SUCH_VERSION, attempt=attempt)
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class AbandonedCall:
-    """An attempt to invalidate keys with the prefix `name`, or to publish to the topic `name`."""
+    """An attempt to invalidate keys, or to publish a message."""
 
-    name: str
-    is_topic: bool
     expires_at: float
     response: Future[Any]
-
-    def blocks(self, name: str, *, is_topic: bool) -> bool:
-        matches = name == self.name if is_topic else name.startswith(self.name)
-        return matches and is_topic == self.is_topic and self.is_in_flight
 
     @property
     def is_in_flight(self) -> bool:
@@ -56,86 +75,64 @@ class AbandonedCall:
         if not isinstance(failure := self.response.exception(), CallFailed):
             return False
         error, maybe_executed = error_of(failure)
-        return maybe_executed and type(error) in (*NO_RESPONSE, OutcomeUnknown)
+        return maybe_executed and type(error) in NO_RESPONSE
 
 
 class AbandonedWrites:
     """The writes with an attempt that got no response, and has not expired. Times are the driver's."""
 
     def __init__(self) -> None:
-        self.by_key: dict[str, dict[int, _Write]] = {}
-        """The writes by key and request id."""
+        self._writes: dict[int, UnansweredWrite] = {}
+        """By request id."""
         self.calls: list[AbandonedCall] = []
 
     def __bool__(self) -> bool:
-        return bool(self.by_key or self.calls)
+        return bool(self._writes or self.calls)
 
     def update(self, other: AbandonedWrites) -> None:
         """Adds the writes and calls of `other`, which another thread may be changing."""
-        for key, writes in other.by_key.copy().items():
-            for request_id, write in writes.copy().items():
-                self.add(key, request_id, write.expires_at, write.caller)
+        for each in other._writes.copy().values():
+            if not each.is_stopped:
+                self.add(UnansweredWrite(each.key, each.request_id, each.node, each.expires_at, each.caller))
         self.calls += [call for call in other.calls if call not in self.calls]
 
-    def add(self, key: str, request_id: int, expires_at: float, caller: Future[Any] | None = None) -> None:
-        write = self.by_key.setdefault(key, {}).setdefault(request_id, _Write(expires_at, caller))
-        write.expires_at = max(write.expires_at, expires_at)
+    def add(self, write: UnansweredWrite) -> None:
+        known = self._writes.setdefault(write.request_id, write)
+        known.node, known.expires_at = write.node, max(known.expires_at, write.expires_at)
 
     def add_batch(self, batch: Batch, expires_at: float) -> None:
-        """Records a batch whose connection broke. Its rows count as abandoned unless a retry succeeds."""
+        """Records a batch without a response. A row is abandoned once its call ends without success."""
         callers = list(batch.receiver.awaited())
-        for key, offset, caller in zip(
-            batch.keys,
-            batch.offsets or range(len(batch.keys)),
-            callers * len(batch.keys) if batch.is_multi_key else callers,
-            strict=True,
-        ):
-            self.add(key, batch.request_id + offset, expires_at, caller)
+        if batch.is_multi_key:
+            callers *= len(batch.keys)
+        for key, request_id, caller in zip(batch.keys, _request_ids(batch), callers, strict=True):
+            self.add(UnansweredWrite(key, request_id, batch.node, expires_at, caller))
+
+    def remove_batch(self, batch: Batch) -> None:
+        for request_id in _request_ids(batch):
+            self._writes.pop(request_id, None)
 
     def expire(self, now: float) -> None:
         self.calls = [call for call in self.calls if call.expires_at > now and call.is_in_flight]
-        for key, writes in list(self.by_key.items()):
-            for request_id in [each for each, write in writes.items() if write.expires_at <= now]:
-                self._remove(key, request_id)
+        for write in list(self._writes.values()):
+            if write.expires_at <= now or write.is_stopped:
+                del self._writes[write.request_id]
 
-    def has_call_for(self, name: str, *, is_topic: bool = False) -> bool:
-        """Whether a write of this key, or a message to this topic, must wait for one of `calls`."""
-        return any(call.blocks(name, is_topic=is_topic) for call in self.calls)
+    def may_execute(self) -> bool:
+        """Whether a node may still execute an attempt whose caller has given up."""
+        return any(call.is_in_flight for call in self.calls) or any(
+            write.is_abandoned for write in self._writes.values()
+        )
 
-    def blocks(self, key: str, send: Send) -> bool:
-        """Whether a new write of the key must wait. Starts the revocations that it waits for.
+    def to_revoke(self) -> list[UnansweredWrite]:
+        """Returns the abandoned writes that have no revocation in progress."""
+        return [
+            write
+            for write in self._writes.values()
+            if write.is_abandoned and (write.revocation is None or write.revocation.done())
+        ]
 
-        Raises Unavailable if one has failed; the next call tries again.
-        """
-        is_blocked = self.has_call_for(key)
-        for request_id, write in list(self.by_key.get(key, {}).items()):
-            if write.caller is not None and not write.caller.done():
-                continue
-            if write.caller is not None and not write.caller.cancelled() and write.caller.exception() is None:
-                self._remove(key, request_id)
-                continue
-            if write.error is not None:
-                error, write.error = write.error, None
-                raise Unavailable(f"an abandoned write of the key could not be revoked: {error}")
-            is_blocked = True
-            if not write.is_being_revoked:
-                self._revoke(key, request_id, write, send)
-        return is_blocked
 
-    def _revoke(self, key: str, request_id: int, write: _Write, send: Send) -> None:
-        request = pb.DeleteRequest(key=key, if_version=_NO_SUCH_VERSION)
-        request.attempt.request_id, request.attempt.retry_window_ms = request_id, 1
-        write.is_being_revoked = True
-        sent = send(key, pb.KeyOperation(delete=request))
-        sent.add_done_callback(partial(self._on_response, key, request_id, write))
-
-    def _on_response(self, key: str, request_id: int, write: _Write, sent: Future[Any]) -> None:
-        write.is_being_revoked, write.error = False, sent.exception()
-        # InvalidArgument means that the id has a record already: the write itself came first.
-        if write.error is None or isinstance(write.error, InvalidArgument):
-            self._remove(key, request_id)
-
-    def _remove(self, key: str, request_id: int) -> None:
-        writes = self.by_key.get(key, {})
-        if writes.pop(request_id, None) and not writes:
-            del self.by_key[key]
+def _request_ids(batch: Batch) -> list[int]:
+    offsets: Sequence[int] = batch.offsets or range(len(batch.keys))
+    return [batch.request_id + offset for offset in offsets]

@@ -64,9 +64,11 @@ class Batch(ABC):
         "error",
         "failover_at",
         "first_sent_at",
+        "has_waited",
         "holds_slot",
         "is_deduplicated",
         "is_multi_key",
+        "is_presumed_lost",
         "keys",
         "maybe_executed",
         "node",
@@ -111,6 +113,10 @@ class Batch(ABC):
         """Whether an earlier attempt may have been executed."""
         self.is_deduplicated = False
         """Whether the node that the batch was last sent to honours request ids."""
+        self.has_waited = False
+        """Whether the batch was held back until all abandoned writes had ended."""
+        self.is_presumed_lost = False
+        """Whether the attempt in flight is so slow that its cancelled rows are revoked."""
 
     @property
     def is_in_doubt(self) -> bool:
@@ -143,6 +149,7 @@ class Batch(ABC):
         self.sent_at = now
         self.node = node
         self.holds_slot = True
+        self.is_presumed_lost = False
         self.is_deduplicated = deduplicates
         if self.error is not None and "resend" in self.error.metadata:
             self.error = None  # The refused attempt has ended, so this one needs no completion record.
@@ -200,6 +207,7 @@ class Batch(ABC):
         batch.tried = self.tried
         batch.rounds = self.rounds
         batch.error = self.error
+        batch.has_waited = self.has_waited
         if self.request_id:
             batch.request_id, batch.first_sent_at = self.request_id, self.first_sent_at
             batch.offsets = [self.offsets[row] for row in rows] if self.offsets else list(rows)
@@ -619,6 +627,16 @@ class LookupBatch(OperationBatch):
         return ()
 
 
+class RevocationBatch(LookupBatch):
+    """Revocations of abandoned writes. They change no entry, but wait for replicas as writes do."""
+
+    __slots__ = ()
+
+    @property
+    def slot(self) -> int:
+        return CHANGES
+
+
 class NonIdempotentBatch(OperationBatch):
     """A batch of writes that must not be executed twice, such as increments."""
 
@@ -655,8 +673,13 @@ class UnaryOperation:
         self.request_id = 0
         """Chosen when a write is first sent."""
         self.is_retry = False
+        self.node = ""
+        """Address of the node that got the last attempt."""
+        self.timeout = 0.0
+        """Seconds for which the longest attempt could be executed."""
 
     def send(self, node: NodeStubs, timeout: float) -> Awaitable[Any]:
+        self.node, self.timeout = node.address, max(self.timeout, timeout)
         attempt = getattr(getattr(self._request, "terms", self._request), "attempt", None)
         if attempt is not None and attempt.request_id:
             self.is_retry = True

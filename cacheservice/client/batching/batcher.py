@@ -339,12 +339,13 @@ class Batcher:
             self.seal()
         return future
 
-    def add(self, batch: Batch) -> None:
-        """Queues a sealed batch: part of a multi-key operation, or a retry."""
-        if batch.is_multi_key:
-            self._multi_key.append(batch)
+    def add(self, batch: Batch, is_first: bool = False) -> None:
+        """Queues a sealed batch: part of a multi-key operation, a retry, or one that was held back."""
+        queue = self._multi_key if batch.is_multi_key else self._single_key
+        if is_first:
+            queue.appendleft(batch)
         else:
-            self._single_key.append(batch)
+            queue.append(batch)
 
     def set_future_factory(self, new_future: Callable[[], Future[Any]]) -> None:
         """Sets how the futures of later operations are created."""

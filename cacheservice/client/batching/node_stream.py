@@ -243,12 +243,14 @@ class NodeStream:
         batches = (batch for batch in self._in_flight.values() if not batch.is_multi_key)
         return self._pending.pending_write_keys().union(*(batch.changed for batch in batches))
 
-    def cancelled_write_keys(self) -> list[str]:
-        """Returns the keys of the writes in flight whose callers have been cancelled."""
+    def cancelled_writes(self) -> list[Batch]:
+        """Returns the batches in flight with a cancelled write, unless presumed lost. Thread-safe."""
         if not self._in_flight:
             return []
-        batches = self._in_flight.values()
-        return [batch.keys[row] for batch in batches if batch.changed for row in batch.cancelled_rows()]
+        batches = list(self._in_flight.values())
+        return [
+            each for each in batches if each.changed and not each.is_presumed_lost and each.cancelled_rows()
+        ]
 
     def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> Future[Any]:
         future = self._pending.write(key, value, ttl_ms, stale_ms)
@@ -271,8 +273,8 @@ class NodeStream:
             self.wake()
         return future
 
-    def add(self, batch: Batch) -> None:
-        self._pending.add(batch)
+    def add(self, batch: Batch, is_first: bool = False) -> None:
+        self._pending.add(batch, is_first)
         if self._may_send:
             self.wake()
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Any, Protocol, TypeVar
 
-from cacheservice.client.batching.abandoned import AbandonedCall, AbandonedWrites
+from cacheservice.client.batching.abandoned import AbandonedCall, AbandonedWrites, UnansweredWrite
 from cacheservice.client.batching.batch import (
     NONE_TRIED,
     Batch,
@@ -19,6 +20,7 @@ from cacheservice.client.batching.batch import (
     OperationBatch,
     ReadBatch,
     ReleaseLease,
+    RevocationBatch,
     WriteBatch,
 )
 from cacheservice.client.batching.callers import Future, MultiKeyCaller, SingleKeyCallers
@@ -45,6 +47,7 @@ MIN_PROBE_SECONDS = 0.5
 """Minimum timeout of the ping that checks a connection after a batch has timed out."""
 CHECK_SECONDS = 0.05
 """Interval at which batches are checked for having waited too long."""
+_WAITED_TOO_LONG = "not sent, because an earlier write that was given up did not end in time"
 
 
 class Operations(Protocol):
@@ -109,6 +112,10 @@ class Router(Dispatcher):
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
         self.abandoned = AbandonedWrites()
+        self._held: list[Batch] = []
+        """Writes that wait for the abandoned ones, oldest first."""
+        self._barriers: list[tuple[Future[Any], float]] = []
+        """The futures of the unary calls that do so, with their deadlines."""
         self._is_checking = False
         self._skipped_check = False
         self._is_closed = False
@@ -127,7 +134,8 @@ class Router(Dispatcher):
             self._release_lease(key, token)
         else:
             release = pb.KeyOperation(release=pb.ReleaseLeaseRequest(key=key, lease_token=token))
-            self._send_operation(key, release)
+            caller = SingleKeyCallers([self._new_future()])
+            self.stream(key).add(OperationBatch([key], [release], caller, self.deadlines()))
 
     def stream(self, key: str) -> NodeStream:
         """Returns the stream of the preferred node for the key: its primary, if that is usable."""
@@ -306,8 +314,8 @@ class Router(Dispatcher):
     def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
         """Returns the rows that may be sent now, so that no abandoned write takes effect after a later one.
 
-        Cancelled writes are dropped. If one is in flight, later writes of its key wait until it has ended.
-        If its connection broke, they wait until it is revoked.
+        Cancelled writes are dropped. While a node may execute an abandoned one, all new writes are held back,
+        since any task may continue the work of the one that gave up.
         `deduplicates` is whether the node honours request ids, as all do that report their clock.
         """
         if batch.receiver.is_done:
@@ -317,44 +325,88 @@ class Router(Dispatcher):
         if batch.is_in_doubt and not deduplicates:
             batch.fail(Unavailable("the next node is too old to recognize a retry"))
             return None
-        dropped = set(batch.cancelled_rows())
-        blocked: set[str] = set()
-        if not batch.request_id:  # A retry has waited before its first attempt.
-            blocked = self.cancelled_keys()
-            for earlier in self._postponed:
-                if not earlier.is_in_doubt:
-                    blocked.update(earlier.keys)
-            if self.abandoned.by_key or self.abandoned.calls:
-                for row, key in enumerate(batch.keys):
-                    try:
-                        if self.abandoned.blocks(key, self._send_operation):
-                            blocked.add(key)
-                    except Unavailable as error:
-                        batch.receiver.failed(row, key, error)
-                        dropped.add(row)
-        if not (dropped or blocked):
-            return batch
-        rows = [row for row in range(len(batch.keys)) if row not in dropped]
-        if waiting := [row for row in rows if batch.keys[row] in blocked]:
-            self._postponed.append(batch.select(waiting))
+        if self._is_closed:
+            batch.fail(Unavailable("the client was closed"))
+            return None
+        is_new = not (batch.request_id or batch.has_waited)
+        if is_new and (self._held or self._must_wait()):
+            self._begin_waiting()
+            self._held.append(batch)
+            return None
+        if dropped := set(batch.cancelled_rows()):
+            rows = [row for row in range(len(batch.keys)) if row not in dropped]
+            return batch.select(rows) if rows else None
+        return batch
+
+    def barrier(self, deadline: float) -> Future[Any] | None:
+        """Returns the future that a unary write must wait for, if any. It fails after `deadline`."""
+        if self._is_closed or not self._must_wait():
+            return None
+        self._begin_waiting()
+        future = self._new_future()
+        self._barriers.append((future, deadline))
+        return future
+
+    def cancelled_writes(self) -> list[Batch]:
+        """Returns the batches in flight with cancelled writes that are not in `abandoned`. Thread-safe."""
+        streams = [*self._streams.values(), *self._leaving]
+        return [batch for stream in streams for batch in stream.cancelled_writes()]
+
+    def _must_wait(self) -> bool:
+        return bool(self.cancelled_writes() or (self.abandoned and self.abandoned.may_execute()))
+
+    def _begin_waiting(self) -> None:
+        if not (self._held or self._barriers):
+            self._revoke()
             self._schedule_check()
-        ready = [row for row in rows if batch.keys[row] not in blocked]
-        return batch.select(ready) if ready else None
 
-    def cancelled_keys(self) -> set[str]:
-        """Returns the keys of the writes in flight whose callers have been cancelled."""
-        streams = (*self._streams.values(), *self._leaving)
-        return {key for each in streams for key in each.cancelled_write_keys()}
+    def _revoke(self) -> None:
+        """Revokes abandoned writes through other nodes, which respond once a hanging one is excluded."""
+        if self._is_closed:
+            return
+        by_stream: dict[NodeStream, list[UnansweredWrite]] = {}
+        for write in self.abandoned.to_revoke()[:MAX_CHUNK]:
+            stream = self._choose(write.key, frozenset([write.node])) or self.stream(write.key)
+            by_stream.setdefault(stream, []).append(write)
+        for stream, writes in by_stream.items():
+            results = [self._new_future() for _ in writes]
+            operations = [write.revoke(results[row]) for row, write in enumerate(writes)]
+            keys = [write.key for write in writes]
+            stream.add(RevocationBatch(keys, operations, SingleKeyCallers(results), self.deadlines()))
 
-    def blocked_keys(self, is_written: Callable[[str], bool]) -> set[str]:
-        """Returns the keys of abandoned writes that an invalidation must wait for. Raises Unavailable."""
-        keys = [key for key in self.abandoned.by_key if is_written(key)]
-        revoking = [key for key in keys if self.abandoned.blocks(key, self._send_operation)]
-        return {*filter(is_written, self.cancelled_keys()), *revoking}
+    def _resume_writes(self, _: object = None) -> None:
+        """Lets the waiting writes go, ahead of newer ones, if all abandoned ones have ended."""
+        if not (self._held or self._barriers) or self._must_wait():
+            return
+        held, self._held = self._held, []
+        barriers, self._barriers = self._barriers, []
+        for batch in reversed(held):
+            batch.has_waited = True
+            self._route_again(batch, is_first=True)
+        for future, _deadline in barriers:
+            if not future.done():
+                future.set_result(None)
 
-    def blocks(self, key: str) -> bool:
-        """Whether a unary write of the key must wait for an abandoned one. Raises Unavailable."""
-        return self.abandoned.blocks(key, self._send_operation) or key in self.cancelled_keys()
+    def _check_waiting(self, now: float) -> None:
+        """Times the waiting writes out, and revokes the slow or lost ones that they wait for."""
+        self._fail_waiting(now, DeadlineExceeded(_WAITED_TOO_LONG))
+        for batch in self.cancelled_writes():
+            if batch.is_deduplicated and not batch.holds_slot:
+                self.abandoned.add_batch(batch, batch.expires_at)
+                batch.is_presumed_lost = True
+        self._revoke()
+        self._resume_writes()
+
+    def _fail_waiting(self, until: float, error: CacheServiceError) -> None:
+        """Fails the waiting writes with deadlines up to `until`, and forgets the cancelled ones."""
+        for batch in self._held:
+            if batch.deadline <= until:
+                batch.fail(error)
+        for future, deadline in self._barriers:
+            if deadline <= until and not future.done():
+                future.set_exception(error.copy())
+        self._held = [batch for batch in self._held if batch.deadline > until and not batch.receiver.is_done]
+        self._barriers = [each for each in self._barriers if not each[0].done()]
 
     def take_over(self, abandoned: AbandonedWrites, sent: Sequence[Batch] = ()) -> None:
         """Continues the work of another router: its abandoned writes, and the writes that it had `sent`."""
@@ -374,39 +426,42 @@ class Router(Dispatcher):
         self._route_postponed()
         self._schedule_check()
 
-    def abandon(self, key: str, request_id: int, expires_at: float) -> None:
-        """Records a unary write that may be executed until `expires_at`, although its caller has given up."""
+    def abandon(self, write: UnansweredWrite) -> None:
+        """Records a unary write that later writes must wait for."""
         if not self._is_closed:
-            self.abandoned.add(key, request_id, expires_at)
+            self.abandoned.add(write)
             self._schedule_check()
 
     def abandon_call(self, call: AbandonedCall) -> None:
-        """Records an invalidation or a message that later writes or messages must wait for."""
+        """Records an invalidation or a message that later writes must wait for."""
         self.abandoned.calls.append(call)
+        call.response.add_done_callback(self._resume_writes)
         self._schedule_check()
-
-    def _send_operation(self, key: str, operation: pb.KeyOperation) -> Future[Any]:
-        """Queues a release or a revocation. The latter has the request id of the write that it revokes."""
-        future = self._new_future()
-        batch = OperationBatch([key], [operation], SingleKeyCallers([future]), self.deadlines())
-        batch.request_id = operation.delete.attempt.request_id
-        self.stream(key).add(batch)
-        return future
 
     def _route_postponed(self) -> None:
         postponed, self._postponed = self._postponed, []
         for batch in postponed:
-            if self._is_closed:
-                batch.fail(Unavailable("the client was closed"))
-            elif self.driver.time() >= batch.deadline:
-                batch.fail(batch.error or DeadlineExceeded("an earlier write of the key did not end in time"))
-            else:
-                batch.tried = frozenset()
-                batch.deadline, batch.failover_at = self._deadlines(batch.deadline, batch.tried)
-                for stream, rows in self._by_stream(batch.keys).items():
-                    stream.add(batch.select(rows))
+            self._route_again(batch, is_first=False)
+
+    def _route_again(self, batch: Batch, *, is_first: bool) -> None:
+        if self._is_closed:
+            batch.fail(Unavailable("the client was closed"))
+        elif self.driver.time() >= batch.deadline:
+            batch.fail(batch.error or DeadlineExceeded(_WAITED_TOO_LONG))
+        else:
+            batch.tried = frozenset()
+            batch.deadline, batch.failover_at = self._deadlines(batch.deadline, batch.tried)
+            for stream, rows in self._by_stream(batch.keys).items():
+                stream.add(batch.select(rows), is_first)
 
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
+        if batch.is_presumed_lost and not batch.maybe_executed:
+            self.abandoned.remove_batch(batch)
+        self._settle(stream, batch, response)
+        if self._held or self._barriers:
+            self._resume_writes()
+
+    def _settle(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
         placement = self.placement
         if placement is not None and response.ring_epoch != placement.epoch and stream not in self._leaving:
             self.driver.on_ring_mismatch(stream.address, response.ring_epoch)
@@ -472,9 +527,9 @@ class Router(Dispatcher):
             maybe_executed
             and batch.changed
             and batch.is_deduplicated
-            and self.driver.time() < batch.failover_at
+            and self.driver.time() < batch.expires_at
         ):
-            self.abandoned.add_batch(batch, batch.failover_at)
+            self.abandoned.add_batch(batch, batch.expires_at)
         if batch.is_in_doubt and not batch.is_deduplicated:
             batch.fail(error)
             return
@@ -555,6 +610,7 @@ class Router(Dispatcher):
     def close(self) -> None:
         """Closes all streams. Their operations fail."""
         self._is_closed = True
+        self._fail_waiting(inf, Unavailable("the client was closed"))
         self._route_postponed()
         for stream in (*self._streams.values(), *self._leaving):
             stream.link.close("the client was closed")
@@ -615,6 +671,8 @@ class Router(Dispatcher):
             for stream in streams:
                 stream.check(now)
         self.abandoned.expire(now)
+        if self._held or self._barriers:
+            self._check_waiting(now)
         self._route_postponed()
         self._close_departed()
         if self.abandoned or not all(stream.is_idle for stream in streams):

@@ -209,7 +209,10 @@ class Background:
 
     def _has_abandoned_writes(self) -> bool:
         router = self._client._opened
-        return bool(self._client._pops.undoing or (router is not None and router.abandoned))
+        return bool(
+            self._client._pops.undoing
+            or (router is not None and (router.cancelled_writes() or router.abandoned))
+        )
 
     def begin(self, call: ThreadCall[Any]) -> bool:
         """Starts the call. Returns False if this instance has been stopped.

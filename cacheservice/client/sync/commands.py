@@ -182,9 +182,8 @@ class BlockingCommands(Commands[Value]):
         found: T = call.future.result()
         return found
 
-    async def _pause(self, seconds: float) -> None:
-        if seconds:
-            self._opened.session().pause(seconds)
+    async def _pass_barrier(self, deadline: float) -> None:
+        self._inspect(lambda router: router.barrier(deadline))  # The session waits for a call's future.
 
     async def _call(self, rpc: Callable[[NodeStubs, float], Awaitable[T]], **options: Any) -> T:
         self._opened.detect_fork()
@@ -195,16 +194,10 @@ class BlockingCommands(Commands[Value]):
         return response
 
     async def _attempt(
-        self,
-        rpc: Callable[[NodeStubs, float], Awaitable[Any]],
-        name: str,
-        node: NodeStubs,
-        timeout: float,
-        *,
-        is_topic: bool = False,
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], node: NodeStubs, timeout: float
     ) -> Any:
         response: Any = Result()
-        call = AbandonedCall(name, is_topic, real_time() + timeout, response)
+        call = AbandonedCall(real_time() + timeout, response)
         try:
             result = await rpc(node, timeout)
         except BaseException as error:

@@ -17,7 +17,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 from cacheservice.client.batching.abandoned import AbandonedWrites
@@ -115,15 +114,6 @@ class Session:
                 call.future.cancel()
             self._leave(call)
             raise
-
-    def pause(self, seconds: float) -> None:
-        """Sleeps, while the connections are served."""
-        self.run(Call(self._start_timer, (seconds,)))
-
-    def _start_timer(self, router: Router, seconds: float) -> Result:
-        timer = Result()
-        router.driver.call_later(seconds, partial(timer.set_result, None))
-        return timer
 
     def copy_abandoned(self, target: AbandonedWrites) -> None:
         """Adds the writes that were given up, and may still be executed. Any thread may call this."""

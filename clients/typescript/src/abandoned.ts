@@ -2,34 +2,28 @@ import { Effect, type Call } from "./call.js";
 
 /**
  * Writes whose callers have moved on, although a node may still execute them.
- * Later writes of the same keys wait until these have a response or have expired.
+ * All later writes of the client wait until these have a response or have expired.
  */
 export class AbandonedWrites {
-  readonly #byKey = new Map<string, Call[]>();
-  #invalidations: Call[] = [];
+  readonly #calls: Call[] = [];
+  #firstDeadline = Infinity;
 
   get isEmpty(): boolean {
-    return !this.#byKey.size && !this.#invalidations.length;
+    return !this.#calls.length;
   }
 
   add(call: Call): void {
-    const others = call.effect === Effect.Invalidation ? this.#invalidations : this.#byKey.get(call.key);
-    if (others) others.push(call);
-    else this.#byKey.set(call.key, [call]);
+    this.#calls.push(call);
+    this.#firstDeadline = Math.min(this.#firstDeadline, call.deadline);
   }
 
   /** Whether the call must wait. Calls that began after it do not count, or a series of them could starve it. */
-  blocks({ key, effect, deadline }: Call): boolean {
-    if (effect === Effect.None || this.isEmpty) return false;
-    const isEarlier = (other: Call) => other.deadline <= deadline; // All calls have the same timeout.
-    if (effect === Effect.Invalidation) {
-      return [...this.#byKey].some(([written, calls]) => written.startsWith(key) && calls.some(isEarlier));
-    }
-    return this.#byKey.has(key) || this.#invalidations.some((other) => key.startsWith(other.key) && isEarlier(other));
+  blocks({ effect, deadline }: Call): boolean {
+    return effect !== Effect.None && this.#firstDeadline <= deadline; // All calls have the same timeout.
   }
 
   expire(now: number): void {
-    this.#invalidations = this.#invalidations.filter((call) => call.isLive(now));
-    for (const [key, calls] of this.#byKey) if (!calls.some((call) => call.isLive(now))) this.#byKey.delete(key);
+    this.#firstDeadline = Infinity;
+    for (const call of this.#calls.splice(0)) if (call.isLive(now)) this.add(call);
   }
 }

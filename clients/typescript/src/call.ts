@@ -99,7 +99,9 @@ export class Call {
 
   /** Returns when an attempt that starts now expires. Nodes remember a retry for 10 seconds, so none lasts longer. */
   attemptExpiry(now: number): number {
-    return now + Math.min(10_000, (this.deadline - now) / (this.canFailOver ? 2 : 1));
+    // No retry stops a lost invalidation, so it must leave time for the writes that wait for it.
+    const leavesTime = this.canFailOver || this.effect === Effect.Invalidation;
+    return now + Math.min(10_000, (this.deadline - now) / (leavesTime ? 2 : 1));
   }
 }
 

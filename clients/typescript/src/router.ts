@@ -29,6 +29,7 @@ export class Router implements Listener {
   readonly #waiting: Call[] = [];
   #pendingBytes = 0;
   #checking?: NodeJS.Timeout;
+  #nextCheck?: NodeJS.Immediate;
   /** Set once the router is closing. */
   #onDrained?: () => void;
 
@@ -93,6 +94,7 @@ export class Router implements Listener {
   }
 
   onResult(call: Call, result: unknown): void {
+    if (call.isSettled) this.#scheduleCheck(); // Later writes may be waiting for it.
     // The record of a successful retry stops the earlier attempts. Invalidations leave no record.
     if (call.effect !== Effect.Invalidation) call.lostUntil = 0;
     this.#settle(call);
@@ -146,9 +148,10 @@ export class Router implements Listener {
   }
 
   /** If the event loop was blocked, it first reads the responses that have arrived meanwhile. */
-  readonly #scheduleCheck = (): void => void setImmediate(this.#check, performance.now());
+  readonly #scheduleCheck = (): void => void (this.#nextCheck ??= setImmediate(this.#check, performance.now()));
 
   readonly #check = (due: number): void => {
+    this.#nextCheck = undefined;
     this.cluster.expire(due);
     this.#abandoned.expire(due);
     this.#routeWaiting(performance.now());

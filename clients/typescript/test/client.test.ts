@@ -178,12 +178,12 @@ test("calls leave no listener on their signal, which still aborts later ones", a
   await expect(call).rejects.toBe("gone");
 });
 
-test("an invalidation waits only for abandoned writes that began before it", () => {
+test("a write waits for the abandoned writes of any key that began before it", () => {
   const call = (effect: Effect, deadline: number) =>
-    new Call(key, { kind: "get" }, effect, deadline, undefined, vi.fn(), vi.fn());
+    new Call(`key:${deadline}`, { kind: "get" }, effect, deadline, undefined, vi.fn(), vi.fn());
   const abandoned = new AbandonedWrites();
   abandoned.add(call(Effect.Idempotent, 2));
-  expect([1, 2, 3].map((time) => abandoned.blocks(call(Effect.Invalidation, time)))).toEqual([false, true, true]);
+  expect([1, 2, 3].map((time) => abandoned.blocks(call(Effect.Once, time)))).toEqual([false, true, true]);
 });
 
 test("a lost lock aborts its signal, and throws when disposed", async () => {

@@ -13,7 +13,7 @@ import pytest
 from google.rpc.code_pb2 import DEADLINE_EXCEEDED, UNAVAILABLE
 
 from cacheservice.address import split_address
-from cacheservice.client import Client
+from cacheservice.client import Client, SyncClient
 from cacheservice.client.commands import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, Unavailable, WrongKind
 from cacheservice.node.shard.completions import PINNED_MS
@@ -31,10 +31,10 @@ from tests.unit.client.nodes import (
     Play,
     address_of,
     connect_fixture,  # noqa: F401
+    connected,
     play_fixture,  # noqa: F401
     served,
 )
-from tests.unit.client.scripted import Answer
 from tests.unit.server.serving import started
 from tests.waiting import until
 
@@ -131,19 +131,81 @@ async def test_a_cancelled_write_is_not_sent_with_its_batch(play: Play, connect:
     assert [request.set.keys for request in node.requests] == [["b"]]
 
 
-async def test_a_write_waits_for_a_cancelled_one_of_its_key(play: Play, connect: Connect) -> None:
-    def respond_to_the_first_with_the_second(request: pb.ExchangeRequest) -> Answer:
-        if len(node.requests) != 2:
-            return served(request) if len(node.requests) > 2 else None
-        return [pb.ExchangeResponse(batch_id=each.batch_id, set=served(each).set) for each in node.requests]
+async def relayed_pair(stack: AsyncExitStack) -> tuple[list[Relay], list[str]]:
+    """Starts two nodes, and returns a relay to each, and the relays' addresses."""
+    cluster = await stack.enter_async_context(LocalCluster(2, max_value_bytes=2 * MAX_ON_STREAM))
+    relays = [await Relay.start(split_address(address)[1], stack) for address in cluster.addresses]
+    return relays, [f"127.0.0.1:{relay.port}" for relay in relays]
 
-    node, address = await play(respond_to_the_first_with_the_second)
-    cache = await connect([address])
-    cancelled = asyncio.create_task(cache.set("a", b"old"))
-    await until(lambda: node.requests)
+
+async def deliver(relay: Relay) -> None:
+    """Releases the request that the relay holds, and waits for the response."""
+    before = relay.response_bytes
+    relay.release()
+    await until(lambda: relay.response_bytes > before)
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        lambda cache: cache.delete("lock"),
+        lambda cache: cache.set("other", bytes(MAX_ON_STREAM + 1)),
+        lambda cache: cache.invalidate_prefix("other"),
+        lambda cache: cache.publish("topic", b""),
+    ],
+    ids=["delete", "unary set", "invalidation", "publish"],
+)
+async def test_a_cancelled_write_neither_follows_nor_stalls_a_later_one_of_another_key(
+    stack: AsyncExitStack, connect: Connect, later: Call
+) -> None:
+    (slow, _), addresses = await relayed_pair(stack)
+    cache = await connected(await connect(addresses, 600, routing="proxy"))
+    slow.holds_at = b"abandoned"
+    cancelled = asyncio.create_task(cache.set_many({"a": b"abandoned", "b": b"abandoned"}))
+    await until(lambda: slow.is_holding)
     cancelled.cancel()
-    await asyncio.gather(cache.set("a", b"new"), cache.set("b", b"other"))
-    assert [request.set.values for request in node.requests] == [[b"old"], [b"other"], [b"new"]]
+    cache._router().stream("a").avoid(600)
+    cache.nodes._penalized_until[addresses[0]] = inf
+    await later(cache)
+    await deliver(slow)
+    assert await cache.get_many(["a", "b"]) == {}
+
+
+async def test_held_writes_go_on_in_order_with_the_response_and_need_no_timer(
+    stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.client.aio.driver.AsyncioDriver.call_later", lambda *_: None)
+    relay = await Relay.start(split_address(address_of(await started(stack)))[1], stack)
+    cache = await connect([f"127.0.0.1:{relay.port}"], routing="proxy")
+    relay.holds_at = b"abandoned"
+    cancelled = asyncio.create_task(cache.set("k", b"abandoned"))
+    await until(lambda: relay.is_holding)
+    cancelled.cancel()
+    counts: list[asyncio.Task[int]] = []
+    for _ in range(5):
+        counts.append(asyncio.create_task(cache.incr("n")))
+        await until(lambda: len(cache._router()._held) == len(counts))
+    relay.release()
+    assert await asyncio.gather(*counts) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("publishes", [False, True])
+async def test_a_failed_write_of_a_thread_does_not_follow_one_of_another_key(
+    stack: AsyncExitStack, connect: Connect, publishes: bool
+) -> None:
+    address = address_of(await started(stack))
+    relay = await Relay.start(split_address(address)[1], stack)
+    relay.cuts, relay.cuts_at = 2, b"abandoned"
+
+    def write() -> object:
+        with SyncClient(f"127.0.0.1:{relay.port}", timeout=600, routing="proxy") as cache:
+            with pytest.raises(Unavailable):
+                cache.set("k", b"abandoned")
+            return cache.publish("topic", b"") if publishes else cache.delete("lock")
+
+    await asyncio.to_thread(write)
+    await replay(stack, address, message_with(b"abandoned", relay.cut_data[0]))
+    assert await (await connect([address])).get("k") is None
 
 
 @pytest.mark.parametrize("transport", ["builtin", "grpcio"])
@@ -230,10 +292,10 @@ Call = Callable[[Client], Coroutine[Any, Any, object]]
 @pytest.mark.parametrize(
     ("first", "second"),
     [
-        (lambda cache: cache.invalidate_prefix("k"), lambda cache: cache.set("key", b"v")),
+        (lambda cache: cache.invalidate_prefix("p"), lambda cache: cache.set("key", b"v")),
         (lambda cache: cache.invalidate_tag("t"), lambda cache: cache.set("key", b"v", tags=["t"])),
         (lambda cache: cache.flush_all(), lambda cache: cache.set("key", bytes(MAX_ON_STREAM + 1))),
-        (lambda cache: cache.publish("t", b"1"), lambda cache: cache.publish("t", b"2")),
+        (lambda cache: cache.publish("t", b"1"), lambda cache: cache.set("key", b"v")),
     ],
     ids=["prefix", "tag", "flush", "publish"],
 )
@@ -254,7 +316,6 @@ async def test_an_abandoned_call_without_a_request_id_is_not_overtaken(
     await asyncio.gather(abandoned, return_exceptions=True)
     later = asyncio.create_task(second(cache))
     for _ in range(20):
-        await cache.publish("other", b"")
         assert await cache.get("key") is None
     assert not later.done()
     await delayed.deliver()

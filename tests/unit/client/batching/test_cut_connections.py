@@ -38,6 +38,10 @@ REPEATABLE: dict[str, Call] = {
 }
 
 
+def expire_lost_invalidations(cache: Client) -> None:
+    cache._inspect(lambda router: router.abandoned.calls.clear())
+
+
 @pytest.fixture
 async def balancer(address: str, stack: AsyncExitStack) -> Relay:
     relay = await Relay.start(split_address(address)[1], stack)
@@ -52,6 +56,7 @@ async def test_idempotent_operations_are_retried_once(balancer: Relay, connect: 
     with pytest.raises(Unavailable):
         await REPEATABLE[method](cache)
     assert balancer.cuts == 1
+    expire_lost_invalidations(cache)
     await REPEATABLE[method](cache)
     assert balancer.cuts == 0
 
@@ -65,6 +70,7 @@ async def test_an_address_where_nobody_listens_does_not_use_up_the_repetition(
         balancer.cuts = 1
         await REPEATABLE[method](cache)
         assert balancer.cuts == 0
+        expire_lost_invalidations(cache)
 
 
 async def test_an_increment_is_retried_through_any_number_of_cuts(
