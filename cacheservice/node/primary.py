@@ -90,6 +90,8 @@ class Primary:
         self._ownership = ownership
         self._replicator = replicator
         self.time_share = TimeShare()
+        self.queued: dict[str, int] = {}
+        """By key, the number of transactions that wait for its group. New ones must not overtake them."""
 
     def short_run(self, operation: Transaction) -> Run:
         """Returns a `Transaction.run` that raises Postponed if steps are left after SHORT_MS."""
@@ -332,7 +334,8 @@ class Primary:
                 self._shard.journal.check(operation.key)
         began = self._clock.now_ms()
         if run is None:
-            if self.time_share.wait_ms(operation.key, began) > 0:
+            is_behind = bool(self.queued) and any(key in self.queued for key in operation.writes)
+            if is_behind or self.time_share.wait_ms(operation.key, began) > 0:
                 raise postponed()
             run = self.short_run(operation)
         try:

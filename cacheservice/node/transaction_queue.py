@@ -14,6 +14,7 @@ from cacheservice.node.primary import Primary, is_postponed, postponed
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.speculation import Speculation
+from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
 
 SLICE_MS: Final = 2
 MAX_SLICE_MS: Final = 50
@@ -31,6 +32,8 @@ class TransactionQueue:
         self._clock = clock
         self._primary = primary
         self._share = primary.time_share
+        self._by_key: dict[str, asyncio.Lock] = {}
+        """The queue for each key in `Primary.queued`."""
         self._short = asyncio.Lock()
         self._slow = asyncio.Lock()
         self._long = asyncio.Lock()
@@ -42,18 +45,57 @@ class TransactionQueue:
         """Calls `apply` in the transaction's turn. Its result is Postponed if that does not come in time."""
         now = self._clock.now_ms()
         start_by = now + min(MAX_QUEUED_MS, (deadline - now) // 4)
+        end_by = deadline - (deadline - now) // 10
         with suppress(TimeoutError):
-            if operation.steps is None or self._long.locked():
-                queue = self._slow if self._share.is_slow(operation.key) else self._short
-                async with self._turn(queue, operation.key, start_by):
-                    outcome = apply(self._primary.short_run(operation))
-                if not is_postponed(outcome):
-                    return outcome
-            async with self._turn(self._long, operation.key, start_by):
-                with closing(Speculation(operation, Keyspace(self._shard, self._clock, operation))) as run:
-                    await self._run_slices(run, operation.key, deadline - (deadline - now) // 10)
-                    return apply(run.finish)
+            if (key := self._contended_key(operation)) is None:
+                return await self._run(operation, start_by, end_by, apply)
+            async with self._turn_on_key(key, start_by):
+                # A transaction may turn out to need a whole message for itself.
+                for max_bytes in (MAX_LINKED_BYTES, 0):
+                    await self._wait_for_replicas(operation, max_bytes, start_by)
+                    if not is_postponed(outcome := await self._run(operation, start_by, end_by, apply)):
+                        return outcome
         return [postponed()]
+
+    async def _run(
+        self, operation: Transaction, start_by: int, end_by: int, apply: Callable[[Run], Outcome]
+    ) -> Outcome:
+        if operation.steps is None or self._long.locked():
+            queue = self._slow if self._share.is_slow(operation.key) else self._short
+            async with self._turn(queue, operation.key, start_by):
+                outcome = apply(self._primary.short_run(operation))
+            if operation.steps is None or not is_postponed(outcome):
+                return outcome
+        async with self._turn(self._long, operation.key, start_by):
+            with closing(Speculation(operation, Keyspace(self._shard, self._clock, operation))) as run:
+                await self._run_slices(run, operation.key, end_by)
+                return apply(run.finish)
+
+    def _contended_key(self, operation: Transaction) -> str | None:
+        """Returns the written key with the most queued, or else unconfirmed, transactions, if any has one."""
+        queued, unconfirmed = self._primary.queued, self._shard.unconfirmed.by_key
+        keys = [key for key in operation.writes if key in queued or key in unconfirmed]
+        return max(keys, key=lambda key: (queued.get(key, 0), len(unconfirmed.get(key, ()))), default=None)
+
+    @asynccontextmanager
+    async def _turn_on_key(self, key: str, start_by: int) -> AsyncIterator[None]:
+        queued = self._primary.queued
+        queued[key] = queued.get(key, 0) + 1
+        try:
+            async with self._turn(self._by_key.setdefault(key, asyncio.Lock()), key, start_by):
+                yield
+        finally:
+            queued[key] -= 1
+            if not queued[key]:
+                del queued[key], self._by_key[key]
+
+    async def _wait_for_replicas(self, operation: Transaction, max_bytes: int, until: int) -> None:
+        """Waits until at most `max_bytes` of other keys would have to travel with the transaction."""
+        unconfirmed = self._shard.unconfirmed
+        while unconfirmed.links_more_than(operation.writes, max_bytes):
+            unconfirmed.shrunk.clear()
+            async with asyncio.timeout((until - self._clock.now_ms()) / 1_000):
+                await unconfirmed.shrunk.wait()
 
     @asynccontextmanager
     async def _turn(self, queue: asyncio.Lock, key: str, start_by: int) -> AsyncIterator[None]:

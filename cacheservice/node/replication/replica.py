@@ -70,6 +70,7 @@ class Replica:
                     self._spare_replicas.make_room(key, size)
         if ownership.is_minority:
             self._replicator.record_forked(changes)
+        self._shard.unconfirmed.release(sender, changes)
         if any(change.group is not None for change in changes):
             runs = groupby(changes, lambda change: change.group)
             versions = [version for _, run in runs for version in self._merge_group(list(run), sender)]

@@ -33,7 +33,7 @@ class Schedule:
     def _parts(self, rows: list[int]) -> list[list[int]]:
         """Splits a group that exceeds one message, because a batch has changed its keys repeatedly.
 
-        The last change of each key goes first. `Unconfirmed.check_group` ensures that these fit together.
+        The last change of each key goes first. `Unconfirmed.overflows` ensures that these fit together.
         """
         if self._fits(len(rows), self._size(rows)):
             return [rows]

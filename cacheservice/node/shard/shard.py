@@ -7,7 +7,7 @@ from random import Random
 from typing import Final, cast
 
 from cacheservice.clock import Clock, HybridLogicalClock
-from cacheservice.errors import InvalidArgument, NamespaceFull, ResourceExhausted, WrongKind
+from cacheservice.errors import InvalidArgument, NamespaceFull, Overloaded, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Edit, Part, Patch
@@ -667,8 +667,9 @@ class Shard:
 
     def check_write(self, key: str, packed: Packed) -> None:
         """Raises ResourceExhausted unless a client may write the entry outside a transaction."""
-        if key in self.unconfirmed.by_key and len(packed) > self.stored_bytes(key):
-            self.unconfirmed.check_group({key: len(packed)}, self.max_response_bytes)
+        grows_group = key in self.unconfirmed.by_key and len(packed) > self.stored_bytes(key)
+        if grows_group and self.unconfirmed.overflows({key: len(packed)}, self.max_response_bytes):
+            raise Overloaded("large transactions wait for replicas", resource="unconfirmed transactions")
         self.check_headroom(key, packed)
 
     def check_room(self, entries: dict[str, Packed]) -> None:

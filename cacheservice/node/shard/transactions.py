@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, format_key
+from cacheservice.errors import InvalidArgument, OutcomeUnknown, Postponed, ResourceExhausted, format_key
 from cacheservice.node.collections.edit import Patch, composed
 from cacheservice.node.collections.stored import expire_with_fields, ids_only_entry, start_of
 from cacheservice.node.operations import Change, Run, Success, Transaction, TransactionResult
@@ -17,8 +17,10 @@ from cacheservice.node.shard.completions import as_retried, pack_result, unpack_
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
 from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
 from cacheservice.store import Packed, pack, value_start, version_of
 
+_GROUP_IS_FULL: Final = "earlier transactions on these keys wait for replicas"
 _NO_RESPONSE: Final = pack_result(TransactionResult([]))
 
 
@@ -38,6 +40,8 @@ def execute(
         return recorded, [shard.confirmation(key) for key in operation.keys]
     if len(operation.writes) > 1:
         shard.unconfirmed.check_room()
+        if shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES):
+            raise Postponed(_GROUP_IS_FULL)
     result = TransactionResult((run or operation.run)(keyspace))
     size = result.size + sum([ROW_BYTES + len(key) + len(item.data) for key, item in keyspace.staged.items()])
     if size > room:
@@ -100,7 +104,8 @@ def _commit(
     if staged and shard.unconfirmed.by_key:
         sizes = {key: shard.stored_bytes(key) for key in operation.writes if key not in staged}
         sizes.update({key: len(entries[key]) if key in entries else 0 for key in staged})
-        shard.unconfirmed.check_group(sizes, shard.max_response_bytes)
+        if shard.unconfirmed.overflows(sizes, shard.max_response_bytes):
+            raise Postponed(_GROUP_IS_FULL)
     shard.check_room(entries)
     if staged and len(operation.writes) > 1 and shard.makes_deltas:
         # A write may have changed nothing only because of an earlier one, which a replica lacks.

@@ -8,15 +8,20 @@ propagation invariant of chain replication (van Renesse and Schneider, OSDI 2004
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from asyncio import Event
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.budgets import text_bytes
+from cacheservice.node.operations import Change
 
 MAX_UNCONFIRMED_BYTES: Final = 16 << 20
 """Memory limit for the keys of a primary's transactions. Those from other primaries may take twice that."""
+MAX_LINKED_BYTES: Final = 64 << 10
+"""A transaction on several keys waits while its messages would have to carry more than this of other keys."""
 KEY_BYTES: Final = 400
 """Approximate memory for each key of a transaction, without the key itself."""
 
@@ -36,6 +41,8 @@ class Unconfirmed:
         """`stored_bytes` returns the uncompressed size of a key's entry."""
         self.by_key: dict[str, dict[int, None]] = {}
         """The transactions on each key whose primary is this node."""
+        self.shrunk = Event()
+        """Set whenever transactions leave `by_key`."""
         self._node_id = node_id
         self._stored_bytes = stored_bytes
         self._sizes: dict[str, int] = {}
@@ -43,8 +50,8 @@ class Unconfirmed:
         self._total_size = 0
         self._own: dict[int, list[str]] = {}
         self._own_bytes = 0
-        self._received: dict[str, dict[int, list[str]]] = {}
-        """By primary, the groups that this node must pass on if it takes over; the last received last."""
+        self._received: dict[str, OrderedDict[str, int]] = {}
+        """By primary, the version of each key's latest group; the last received last."""
         self._received_bytes = 0
 
     def check_room(self) -> None:
@@ -52,15 +59,22 @@ class Unconfirmed:
         if self._own_bytes >= MAX_UNCONFIRMED_BYTES:
             raise Overloaded("too many transactions wait for replicas", resource="unconfirmed transactions")
 
-    def check_group(self, sizes: dict[str, int], max_bytes: int) -> None:
-        """Raises Overloaded if writing entries of these sizes would grow a group beyond one message."""
+    def links_more_than(self, keys: Collection[str], max_bytes: int) -> bool:
+        """Whether the other keys in the groups of these keys exceed a size."""
+        if self._total_size + KEY_BYTES * len(self.by_key) <= max_bytes:
+            return False
+        return sum([KEY_BYTES + self._sizes[key] for key in self._linked(keys)]) > max_bytes
+
+    def _linked(self, keys: Collection[str]) -> set[str]:
+        return set(self.group_of(*[key for key in keys if key in self.by_key]).keys).difference(keys)
+
+    def overflows(self, sizes: dict[str, int], max_bytes: int) -> bool:
+        """Whether writing entries of these sizes would grow a group beyond one message."""
         size = sum([len(key) + each for key, each in sizes.items()])
         if self._total_size + size <= max_bytes and len(self.by_key) + len(sizes) <= MAX_BATCH:
-            return
-        linked = self.group_of(*[key for key in sizes if key in self.by_key]).keys
-        others = [len(key) + self._stored_bytes(key) for key in linked if key not in sizes]
-        if others and (size + sum(others) > max_bytes or len(sizes) + len(others) > MAX_BATCH):
-            raise Overloaded("large transactions wait for replicas", resource="unconfirmed transactions")
+            return False
+        others = [len(key) + self._stored_bytes(key) for key in self._linked(sizes)]
+        return bool(others) and (size + sum(others) > max_bytes or len(sizes) + len(others) > MAX_BATCH)
 
     def stored(self, key: str, size: int) -> None:
         """Records the size of the entry of a key in `by_key`."""
@@ -96,6 +110,7 @@ class Unconfirmed:
 
     def confirm(self, group: Group) -> None:
         """Forgets transactions that all replicas have."""
+        self.shrunk.set()
         for version in group.versions:
             keys = self._own.pop(version, [])
             self._own_bytes -= _size(keys)
@@ -108,26 +123,47 @@ class Unconfirmed:
     def receive(self, primary: str, version: int, keys: list[str], confirmed_below: int) -> None:
         """Records a group on a replica, by its latest `version`. `confirmed_below` is the primary's `oldest`.
 
+        A key belongs only to its latest group. That divides no unconfirmed transaction, because every later
+        group has all of its keys or none.
+
         Confirmed groups pile up behind one that a full replica keeps refusing. That one is sent again and
         again, so the least recently received are forgotten at the memory limit.
         """
-        groups = self._received.setdefault(primary, {})
-        known = groups.pop(version, [])
-        groups[version] = list(dict.fromkeys(known + keys))
-        self._received_bytes += _size(groups[version]) - _size(known)
-        while groups and next(iter(groups)) < confirmed_below:
-            self._forget_first(groups)
+        latest = self._received.setdefault(primary, OrderedDict())
+        self._received_bytes += _size(list({key for key in keys if key not in latest}))
+        for key in keys:
+            latest[key] = max(version, latest.pop(key, 0))
+        while latest and next(iter(latest.values())) < confirmed_below:
+            self._forget(latest, next(iter(latest)))
         while self._received_bytes > 2 * MAX_UNCONFIRMED_BYTES:
-            self._forget_first(max(self._received.values(), key=len))
+            largest = max(self._received.values(), key=len)
+            self._forget(largest, next(iter(largest)))
 
-    def _forget_first(self, groups: dict[int, list[str]]) -> None:
-        self._received_bytes -= _size(groups.pop(next(iter(groups))))
+    def release(self, primary: str, changes: Sequence[Change]) -> None:
+        """Forgets the keys that their primary has since written outside any group."""
+        if latest := self._received.get(primary):
+            for change in changes:
+                if change.group is None and latest.get(change.key, change.version) < change.version:
+                    self._forget(latest, change.key)
+
+    def _forget(self, latest: OrderedDict[str, int], key: str) -> None:
+        del latest[key]
+        self._received_bytes -= _size([key])
 
     def term_began(self, primary_of: Callable[[str], str | None]) -> None:
-        """Assigns each transaction to its keys' new primary, or forgets it if `primary_of` returns None."""
-        known = [item for groups in [self._own, *self._received.values()] for item in groups.items()]
-        self.by_key, self._own, self._received, self._sizes = {}, {}, {}, {}
-        self._own_bytes = self._received_bytes = self._total_size = 0
+        """Assigns each group to its keys' new primary, or forgets it if `primary_of` returns None."""
+        known: list[tuple[int, list[str]]] = []
+        for key in list(self.by_key):
+            if key in self.by_key:
+                group = self.group_of(key)
+                known.append((max(group.versions), group.keys))
+                self.confirm(group)
+        for latest in self._received.values():
+            by_version: dict[int, list[str]] = {}
+            for key, version in latest.items():
+                by_version.setdefault(version, []).append(key)
+            known.extend(by_version.items())
+        self._received, self._received_bytes = {}, 0
         for version, keys in sorted(known):
             primary = primary_of(keys[0])
             if primary == self._node_id:

@@ -13,6 +13,7 @@ from cacheservice.errors import Overloaded
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.unconfirmed import Unconfirmed
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import Cluster, keys_owned_by
 from tests.unit.node.test_transactions import STRICT, run
@@ -133,9 +134,42 @@ async def test_messages_and_memory_are_bounded() -> None:
     await cluster.begin(f"SETRANGE {A} 2000 x", deaf=["n3"])
     with pytest.raises(Overloaded):
         shard.apply(Set(B, bytes(2_000)))
-    assert isinstance(await run(cluster, f"SETRANGE {B} 2000 x", via="n2"), Overloaded)
+    waiting = asyncio.create_task(run(cluster, f"SETRANGE {B} 2000 x", via="n2"))
+    await asyncio.sleep(0.01)
     assert shard.stored_bytes(B) < 2_000
-    await asyncio.sleep(3)
-    assert await run(cluster, f"SETRANGE {B} 2000 x", via="n2") == [":2001"]
+    await cluster.begin(f"INCR {B}")
+    assert await waiting == [":2001"]
     shard.unconfirmed.add(shard.next_version(), ["x" * (16 << 20)])
     assert isinstance(await run(cluster, f"MSET {A} 2 {B} 2"), Overloaded)
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+async def test_large_transactions_on_a_hot_key_wait_in_order(via: str) -> None:
+    cluster = await LossyCluster(RING).prepare()
+    cluster.response_ms = 5
+    cluster.requests.clear()
+    calls = []
+    for number in range(12):
+        calls.append(asyncio.create_task(run(cluster, f"INCR {C}", f"SETRANGE {C}{number} 39999 x", via=via)))
+        await asyncio.sleep(0.001)
+    assert await asyncio.gather(*calls) == [[f":{number + 1}", ":40000"] for number in range(12)]
+    assert max(rows for _, _, rows in cluster.calls) == 3
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["in order", "reversed"])
+def test_inherited_groups_do_not_merge(step: int) -> None:
+    unconfirmed = Unconfirmed("n2", len)
+    for version, keys in [(3, "abcd"), (4, "ae")][::step]:
+        unconfirmed.receive("n1", version, list(keys), 1)
+    unconfirmed.release("n1", [Change("c", 2, None), Change("d", 5, None)])
+    unconfirmed.term_began(lambda _: "n2")
+    assert [sorted(unconfirmed.group_of(key).keys) for key in "ab"] == [["a", "e"], ["b", "c"]]
+
+
+def test_a_former_primary_keeps_linked_transactions_together() -> None:
+    unconfirmed = Unconfirmed("n1", len)
+    unconfirmed.add(1, ["a", "b"])
+    unconfirmed.add(2, ["b", "c"])
+    unconfirmed.term_began(lambda _: "n2")
+    unconfirmed.term_began(lambda _: "n1")
+    assert sorted(unconfirmed.group_of("a").keys) == ["a", "b", "c"]
