@@ -208,11 +208,12 @@ class Forwarder:
             return await self._apply_locally(budget, operations)
         if not budget.hops_left:
             return [_wrong_owner(self._node_id, operation) for operation in operations]
+        if len(operations) == 1 and isinstance(operations[0], Transaction):
+            # Only in a message of its own can a transaction wait at its primary.
+            return await self._forward(budget, node_id, operations, alone=True)
         results = await self._forward(budget, node_id, operations, alone=False)
-        # Requests to a peer share a message. What did not fit, or has to wait, gets a message of their own.
-        # Only a single transaction can wait at its primary.
-        resent = (AnswerTooLarge, Postponed) if len(operations) == 1 else (AnswerTooLarge,)
-        if cut := [row for row, result in enumerate(results) if isinstance(result, resent)]:
+        # Requests to a peer share a message. What did not fit gets a message of its own.
+        if cut := [row for row, result in enumerate(results) if isinstance(result, AnswerTooLarge)]:
             rest = [operations[row] for row in cut]
             retried = await self._forward(budget, node_id, rest, alone=True)
             for row, result in zip(cut, retried, strict=True):
