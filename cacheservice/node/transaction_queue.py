@@ -47,9 +47,11 @@ class TransactionQueue:
         start_by = now + min(MAX_QUEUED_MS, (deadline - now) // 4)
         end_by = deadline - (deadline - now) // 10
         with suppress(TimeoutError):
-            if (key := self._contended_key(operation)) is None:
-                return await self._run(operation, start_by, end_by, apply)
-            async with self._turn_on_key(key, start_by):
+            if not self._is_behind_group(operation):
+                outcome = await self._run(operation, start_by, end_by, apply)
+                if not is_postponed(outcome):
+                    return outcome
+            async with self._turn_on_key(self._contended_key(operation), start_by):
                 # A transaction may turn out to need a whole message for itself.
                 for max_bytes in (MAX_LINKED_BYTES, 0):
                     await self._wait_for_replicas(operation, max_bytes, start_by)
@@ -71,11 +73,15 @@ class TransactionQueue:
                 await self._run_slices(run, operation.key, end_by)
                 return apply(run.finish)
 
-    def _contended_key(self, operation: Transaction) -> str | None:
-        """Returns the written key with the most queued, or else unconfirmed, transactions, if any has one."""
+    def _is_behind_group(self, operation: Transaction) -> bool:
+        is_large = self._shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES)
+        return is_large or any(key in self._primary.queued for key in operation.writes)
+
+    def _contended_key(self, operation: Transaction) -> str:
+        """Returns the written key with the most queued, or else unconfirmed, transactions."""
         queued, unconfirmed = self._primary.queued, self._shard.unconfirmed.by_key
-        keys = [key for key in operation.writes if key in queued or key in unconfirmed]
-        return max(keys, key=lambda key: (queued.get(key, 0), len(unconfirmed.get(key, ()))), default=None)
+        keys = operation.writes or operation.keys
+        return max(keys, key=lambda key: (queued.get(key, 0), len(unconfirmed.get(key, ()))))
 
     @asynccontextmanager
     async def _turn_on_key(self, key: str, start_by: int) -> AsyncIterator[None]:
