@@ -23,12 +23,13 @@ from typing import NamedTuple
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.membership import Member, Phase
-from cacheservice.node.cluster.configuration import INCOMPLETE, Configuration
+from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Configuration
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
+from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
@@ -108,25 +109,33 @@ class Recovery:
         loaded = {node_id for node_id, status in statuses.items() if status.restored}
         loading = [each.node_id for each in starting if each.snapshot and each.node_id not in loaded]
         present = {self._node.node_id, *(each.node_id for each in starting)}
-        missing = missing_nodes(latest, present)
+        voters = dict(latest.volatile.voters[-1] if latest.term else ())
+        has_crashed = any(each.restored and not each.trusts_snapshot for each in statuses.values())
+        absent = sorted((voters.keys() if has_crashed else latest.seats.keys()) - present)
+        # After a crash, snapshots count only with all voters. But a majority must serve its other keys.
+        is_volatile = self._node.shard.namespaces.guarantees == {Guarantee.VOLATILE}
+        needs_all = has_crashed and (is_volatile or 2 * len(absent) >= len(voters))
+        missing = absent if needs_all else missing_nodes(latest, present)
         if missing:
             self._awaits_all_until = self._clock.now_ms() + STRAGGLER_WAIT_MS
         elif self._clock.now_ms() < self._awaits_all_until:
-            missing = sorted(latest.seats.keys() - present)
+            missing = absent
         if entered or not (loading or missing):
             self.stage, self.node_ids = Stage.RESUMING, serving
         else:
             self.stage, self.node_ids = (Stage.LOADING, loading) if loading else (Stage.GATHERING, missing)
 
-    async def finish(self, restored: int, *, has_gap: bool, wait_ms: float) -> None:
+    async def finish(self, restored: int, *, has_gap: bool, allows_stale: bool, wait_ms: float) -> None:
         """Reports the restored files to the cluster, and waits until the node may enter the ring.
 
         See `Status` for `restored` and `has_gap`. Missing nodes are awaited for `wait_ms`.
+        `allows_stale`: an operator has asked for the files' entries even if they may have been replaced.
         """
         node, began = self._node, self._clock.now_ms()
         is_outdated = self.stage is Stage.RUNNING
         node.agreement.restored = min(restored, INCOMPLETE) if has_gap or is_outdated else restored
         node.agreement.has_journal_gap = has_gap
+        node.agreement.trusts_snapshot = allows_stale or restored == FINAL
         if node.node_id in self._saved.members:
             node.reconciliation.served_under = self._saved
         elif restored and not (self._saved.term or is_outdated):

@@ -277,6 +277,7 @@ class Restorer:
         await recovery.finish(
             restored if is_restored else min(self.snapshot_ms, INCOMPLETE),
             has_gap=has_gap,
+            allows_stale=self._outdated.allows_stale if self._outdated else self._config.restore_after_crash,
             wait_ms=self._wait_seconds * 1_000,
         )
         if manifest.is_final:  # The first vote clears it too, but writes do not wait for a slow disk.

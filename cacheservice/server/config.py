@@ -340,14 +340,15 @@ class Settings(LoadSettings, BaseSettings):
     second, within a second; with none, at the next snapshot. Needs a data_dir."""
     restore_after_crash: bool = False
     """Whether to restore entries without journal = write even if the write-intent log is lost, as after a
-    power cut. Replaced and deleted values may then return. The log survives a crash of processes."""
+    power cut, or a node does not return with its disk. Replaced and deleted values may then return."""
     restore_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 3.0
     """How long a starting node restores older entries, hottest first, before it serves and restores the rest
     in the background. Journaled entries and those of the snapshot's last ten minutes are always restored
     first."""
     restore_wait_seconds: Annotated[float, Field(ge=0, le=300, allow_inf_nan=False)] = 30.0
     """How long a node that has restored its snapshot waits for its last known peers, which may have newer
-    data. It stops waiting once a majority and one owner of each key are back."""
+    data. It stops waiting once a majority and one owner of each key are back, except after a crash of a
+    cluster without journaled or strict keys."""
     skip_unusable_files: bool = False
     """Whether a node starts although it cannot use a snapshot or journal that it needs. The file is kept.
     Entries may then be missing, or have earlier values, so set it for one start only."""

@@ -493,6 +493,7 @@ class NodeStatus(_message.Message):
     DROPPED_FORKED_KEYS_FIELD_NUMBER: _builtins.int
     COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     GUARANTEES_DIGEST_FIELD_NUMBER: _builtins.int
+    TRUSTS_SNAPSHOT_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its Seat.process."""
     disk: _builtins.int
@@ -521,6 +522,8 @@ class NodeStatus(_message.Message):
     """For how much of the last minute, from its start, it may lack completion records."""
     guarantees_digest: _builtins.int
     """A checksum of the guarantee of each namespace. Nodes warn if theirs differ."""
+    trusts_snapshot: _builtins.bool
+    """True if its snapshot counts although a voter is missing: it is final, or an operator has asked for it."""
     @_builtins.property
     def place(self) -> Global___RingPlace:
         """The place that it asks for; absent while it starts or leaves."""
@@ -563,10 +566,11 @@ class NodeStatus(_message.Message):
         dropped_forked_keys: _builtins.bool = ...,
         completions_lost_ms: _builtins.int = ...,
         guarantees_digest: _builtins.int = ...,
+        trusts_snapshot: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "trusts_snapshot", b"trusts_snapshot", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,6 +66,8 @@ class Disks:
     def __init__(self, rng: Random) -> None:
         self.are_there = False
         """Whether nodes that are told to stop write a snapshot."""
+        self.restores_after_crash = False
+        """As restore_after_crash."""
         self.restore_ms = inf
         """As restore_timeout_seconds."""
         self.read_seconds = BLOCK_SECONDS
@@ -186,7 +188,12 @@ class Disks:
         restored = self.snapshot_ms(node_id)
         if snapshot := self.snapshots.get(node_id):
             restored = FINAL if node_id in self._final else snapshot.version
-        await recovery.finish(restored, has_gap=node_id in self._gaps, wait_ms=WAIT_SECONDS * 1_000)
+        await recovery.finish(
+            restored,
+            has_gap=node_id in self._gaps,
+            allows_stale=self.restores_after_crash,
+            wait_ms=WAIT_SECONDS * 1_000,
+        )
         self._final.discard(node_id)
         if node.shard.namespaces.strictest_journal():
             node.shard.journal = Journal(node_id, node.shard.namespaces)

@@ -199,6 +199,7 @@ def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
     async def story(world: World) -> None:
         await write(world, KEYS, b"old")
         await snapshot_all(world)
+        world.disks.restores_after_crash = True
         *others, first, second = crash_all(world)
         await start_all(world, [first, second], pause=0)
         await world.until_whole(30)
@@ -488,8 +489,8 @@ def test_snapshots_do_not_count_if_a_node_has_kept_running_behind_a_partition() 
             world.crash(name)
             world.start(name)
         isolate(world, "n1")
-        await asyncio.sleep(30)
-        assert b"old" in await read(world.nodes["n2"])
+        await asyncio.sleep(55)
+        assert b"old" not in await read(world.nodes["n2"])
         await heal(world)
         assert b"old" not in await read(world.nodes["n2"])
 

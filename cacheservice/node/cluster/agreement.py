@@ -105,8 +105,9 @@ class Agreement:
         self.terms = 0
         """Number of configurations that this process has adopted."""
         self.restored = 0
-        """See `Status.restored`. Recovery sets it and `has_journal_gap` before the node enters the ring."""
+        """See `Status.restored`. Recovery sets it and the next two before the node enters the ring."""
         self.has_journal_gap = False
+        self.trusts_snapshot = False
         self._node_id = peers.node_id
         self._storage = storage
         self._shard = shard
@@ -257,6 +258,7 @@ class Agreement:
             self.restored,
             self.has_journal_gap,
             self._replication.progress(),
+            trusts_snapshot=self.trusts_snapshot,
             guarantees_digest=self._guarantees_digest,
             completions_lost_ms=self._shard.completions.lost_ms(self._clock.now_ms()),
         )

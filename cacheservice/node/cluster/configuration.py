@@ -190,6 +190,14 @@ class Configuration:
         """Whether all members of an earlier configuration are members now, and none has restarted."""
         return all(self.joined(each, before.seats[each].process) for each in before.members)
 
+    def unheard(self) -> list[str]:
+        """Returns the rivals that are expected back after a crash of all members.
+
+        They may have replaced any restored entry, so volatile keys are refused meanwhile.
+        """
+        rivals = dict(self.volatile.rivals)
+        return [node_id for node_id, seat in self.seats.items() if node_id in rivals and not seat.process]
+
     def awaited(self) -> list[str]:
         """Returns the nodes for whose entries or votes durable or strict keys are refused."""
         present = {(node_id, seat.disk) for node_id, seat in self.seats.items() if seat.joined}
@@ -203,6 +211,8 @@ class Configuration:
 
     def refuses_keys(self, guarantee: Guarantee) -> bool:
         """Whether keys are unavailable, because they lack their quorum or their holders are away."""
+        if guarantee is Guarantee.VOLATILE and self.term and self.unheard():
+            return True
         return not self.has_quorum(guarantee) or bool(self.placements[guarantee].awaited(self.seats))
 
     def missing_holders(self) -> set[str]:
@@ -302,6 +312,8 @@ class Status:
     """Milliseconds for which the node may still lack the result of a retried write; 0 if it has all."""
     guarantees_digest: int = 0
     """A hash of each namespace's guarantee, by which nodes notice that their settings differ."""
+    trusts_snapshot: bool = False
+    """Whether the node's snapshot counts without all voters: it is final, or an operator has asked for it."""
 
 
 class Step(IntEnum):

@@ -97,7 +97,10 @@ class Layout:
         holders.owners = list(dict.fromkeys(present + holders.targets))
         holders.needs_hint = any(each in seats and each not in self._members for each in placed + wanted)
         is_volatile = self._guarantee is Guarantee.VOLATILE
-        if holders.in_sync:
+        if is_volatile and (unheard := ", ".join(self._configuration.unheard())):
+            holders.in_sync = []
+            holders.refusal = f"nodes that may have changed it have not restarted yet ({unheard}){_RETRY}"
+        elif holders.in_sync:
             holders.primary = holders.in_sync[0]
         elif in_sync or not holders.targets:
             away = ", ".join(in_sync or wanted)

@@ -8,6 +8,7 @@
    it, the entries are placed by the target ring, and all ranks are equal.
 5. If writes may have been acknowledged that no member can list, all volatile entries are dropped: the nodes
    that may have served separately (`_find_rivals`) are lost, or return without a list of their writes.
+   A voter whose disk is lost unheard may have written, unless a running node can rule that out.
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
@@ -22,7 +23,6 @@ from enum import IntEnum
 from cacheservice.clock import LOGICAL_BITS
 from cacheservice.node.cluster.configuration import (
     FINAL,
-    INCOMPLETE,
     MAX_FORKS,
     MIN_STRICT_COPIES,
     SEPARATELY_FOUNDED,
@@ -184,6 +184,11 @@ class _Succession:
         """The participants that have not restarted since the last configuration."""
         self._is_cold = all(self._present[node_id].place is None for node_id in self._running)
         """Whether the whole cluster is restarting, so that snapshots are the best copies there are."""
+        trusts = [
+            each.trusts_snapshot for each in self._present.values() if each.restored or each.trusts_snapshot
+        ]
+        self._lacks_witness = not self._running and not (trusts and all(trusts))
+        """Whether all participants have crashed, so that any other voter may have outlived them."""
         self._rivals: Voters = self._find_rivals() if last.term else frozenset()
 
     def configuration(self) -> Configuration | None:
@@ -197,8 +202,7 @@ class _Succession:
         live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
         diverged = {node_id for node_id, status in self._present.items() if _has_diverged(status, live)}
         is_outdated = self._is_any_rival_lost(quorums[Guarantee.VOLATILE]) or any(
-            _has_unlisted_writes(node_id, status, last.volatile) or self._outlived_snapshots(node_id)
-            for node_id, status in self._present.items()
+            _has_unlisted_writes(node_id, status, last.volatile) for node_id, status in self._present.items()
         )
         unbroken = set() if is_outdated else self._running - diverged
         seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
@@ -354,26 +358,58 @@ class _Succession:
     def _find_rivals(self) -> Voters:
         """Returns the absent voters that may have acknowledged writes without the participants.
 
-        Voters become rivals if they disappear and leave no majority behind. They are cleared when they take
-        part again, or when a lifeline shows that they stopped before they accepted a term of their own.
+        Voters become rivals if they disappear and leave no majority or no witness behind. They are cleared
+        when they take part again, or when a saved vote or a lifeline shows that they have not served.
         """
         placed, statuses = self._last.volatile, self._survey.statuses
         voters, rivals = placed.voters[-1], placed.rivals
         # A node that is still starting reports its saved vote, too.
         unheard = voters - {(node_id, status.disk) for node_id, status in statuses.items()}
-        if self._running and 2 * len(unheard) >= len(voters):
+        if self._lacks_witness:
+            rivals |= unheard
+        elif self._running and 2 * len(unheard) >= len(voters):
             rivals |= {voter for voter in unheard if voter[0] in placed.members or not placed.is_minority}
+        unwitnessed = frozenset(filter(self._is_unwitnessed, rivals))
         returned = self._attending(rivals)
         witnesses = [self._present[each].vote.accepted for each in returned]
         has_forked = any(not each.term or each.volatile.diverged_at(placed) for each in witnesses)
         if witnesses and not has_forked and len(rivals) - len(returned) < len(self._attending(voters)):
-            return frozenset()  # Without the returning nodes, the other rivals were too few to serve.
+            rivals = unwitnessed  # Without the returning nodes, the other rivals were too few to serve.
         return frozenset(
-            each for each in rivals if not (each[0] in returned or self._has_stopped_in_time(each))
+            each
+            for each in rivals
+            if not (self._has_stayed_down(each) if each in unwitnessed else each[0] in returned)
+            and not self._has_stopped_in_time(each)
+        )
+
+    def _is_unwitnessed(self, rival: tuple[str, int]) -> bool:
+        """Whether a rival has been away since all participants were down, when it could serve even alone."""
+        seat = self._last.seats.get(rival[0])
+        return self._lacks_witness or (seat is not None and not seat.process)
+
+    def _has_stayed_down(self, rival: tuple[str, int]) -> bool:
+        """Whether a rival has restarted, and its disk shows no term without the participants."""
+        status, placed = self._survey.statuses.get(rival[0]), self._last.volatile
+        if status is None or status.disk != rival[1]:
+            return False
+        has_kept_running = status.place and status.vote.accepted.joined(rival[0], status.process)
+        return not (has_kept_running or _has_unlisted_writes(rival[0], status, placed))
+
+    def _may_restart_unseen(self, rival: tuple[str, int]) -> bool:
+        """Whether a rival's disk is one of an absent majority, which waits for no seed (joining.py)."""
+        last, seat = self._last, self._last.seats.get(rival[0])
+        if (seat and seat.disk == seat.process) or (self._is_cold and rival not in last.volatile.rivals):
+            return False  # It has no disk, or all nodes are stopping together.
+        return any(
+            2 * len(self._attending(placed.voters[-1])) < len(placed.voters[-1])
+            for guarantee, placed in last.placements.items()
+            if guarantee is not Guarantee.VOLATILE
         )
 
     def _has_stopped_in_time(self, rival: tuple[str, int]) -> bool:
-        """Whether a rival's process has ended before it accepted a term without the participants."""
+        """Whether a rival has ended before it accepted a term without the participants, and cannot serve."""
+        if self._may_restart_unseen(rival):
+            return False
         is_confirmed = rival[0] in self._survey.stopped or rival[0] in self._survey.statuses
         return is_confirmed and any(
             each.has_ended and not each.has_gone_on for each in self._lifelines_to(rival)
@@ -400,25 +436,13 @@ class _Succession:
             is_silent = all(node_id in self._present[each].unreachable for each in voters)
             return is_outage_over and is_silent and node_id not in self._seats(set())
 
-        return any(
-            self._has_gone_on(rival)
-            or self._is_disk_gone(Guarantee.VOLATILE, *rival)
-            or is_given_up(rival[0])
-            for rival in self._rivals
-        )
+        def is_lost(rival: tuple[str, int]) -> bool:
+            if not self._is_unwitnessed(rival):
+                return self._has_gone_on(rival) or is_given_up(rival[0])
+            seat = self._seats(set()).get(rival[0])
+            return seat is None or seat.process > 0  # See `Configuration.unheard`.
 
-    def _outlived_snapshots(self, node_id: str) -> bool:
-        """Whether a returning node kept running while the others crashed and restored snapshots."""
-        status = self._present[node_id]
-        known = status.vote.accepted
-        if node_id in self._running or status.is_leaving or not known.joined(node_id, status.process):
-            return False
-        return known.volatile.forks[0] == self._last.volatile.forks[0] and any(
-            INCOMPLETE < self._present[each].restored < FINAL
-            and self._last.seats[each].joined > known.volatile.majority_term
-            and (each not in known.seats or known.seats[each].process not in (0, self._present[each].process))
-            for each in self._running
-        )
+        return any(self._is_disk_gone(Guarantee.VOLATILE, *rival) or is_lost(rival) for rival in self._rivals)
 
     def _seats(self, unbroken: set[str]) -> dict[str, Seat]:
         """Returns the seats of the participants, and of the absent nodes that may still return."""

@@ -64,6 +64,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         has_journal_gap=status.has_journal_gap,
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
+        trusts_snapshot=status.trusts_snapshot,
         **status.progress._asdict(),
     )
 
@@ -89,6 +90,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
         Progress(status.is_caught_up, status.handed_off, status.dropped_hints, status.dropped_forked_keys),
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
+        trusts_snapshot=status.trusts_snapshot,
     )
 
 

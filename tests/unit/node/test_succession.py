@@ -275,6 +275,7 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
     )
     nodes.update("b", place=None, is_leaving=True, is_vote_saved=False, progress=Progress(dropped_hints=True))
     nodes.update("c", lifelines=lifelines("d"), has_journal_gap=True, completions_lost_ms=5)
+    nodes.update("d", trusts_snapshot=True)
     for status in nodes.statuses.values():
         assert codec.status_from_proto(codec.status_to_proto(status), 0) == status
     for message in (
