@@ -192,7 +192,7 @@ class Client(Commands[Value]):
         self.collection_read_through = ReadThrough(
             self.collection_loads, Values(None, None), self._remove_undecodable
         )
-        self._pops = Pops(lambda request: self._operate(request.key, request, is_write=True))
+        self._pops = Pops(self._push_back)
         self._tasks: set[asyncio.Task[None]] = set()
         if self._has_telemetry:
             sdk.observe(self, Client._start_telemetry)
@@ -579,7 +579,8 @@ class Client(Commands[Value]):
 
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         self._loading()  # Binds the client to the running event loop.
-        self._pops.undo(pop)
+        if (undone := self._pops.undo(pop)) is not None and self._opened is not None:
+            self._opened.abandon_pop(pop.response, undone)
         if wait:
             await self._pops.settle(pop.request.key)
 
@@ -738,7 +739,14 @@ class Client(Commands[Value]):
             call = AbandonedCall(expires_at, response)
             if call.is_in_flight and not self._is_closed:
                 self._router().abandon_call(call)
+                if not response.done():  # No caller is left to notice that the node hangs.
+                    response.add_done_callback(lambda _: self._avoid_if_lost(call, node.address))
             raise
+
+    def _avoid_if_lost(self, call: AbandonedCall, address: str) -> None:
+        if call.is_in_flight and not self._is_closed:
+            self.nodes.penalize(address)
+            self.nodes.probe()
 
     def _read_leased(self, key: str) -> Awaitable[LeasedRead]:
         if self._near is not None:

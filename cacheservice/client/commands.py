@@ -21,6 +21,7 @@ from cacheservice.client.batching.batch import (
     NonIdempotentBatch,
     OperationBatch,
     UnaryOperation,
+    UpkeepBatch,
 )
 from cacheservice.client.batching.router import Operations, Router
 from cacheservice.client.cluster.channel import NodeStubs
@@ -626,6 +627,11 @@ class Commands(ABC, Generic[Value]):
             with self._writing((key,)):
                 return await self._execute(NonIdempotentBatch, key, operation, request.ByteSize())
 
+    async def _push_back(self, request: Any) -> Any:
+        """Sends the push that undoes a pop."""
+        with self._telemetry.span(name_of(request)), self._writing((request.key,)):
+            return await self._execute(UpkeepBatch, request.key, operation_of(request), request.ByteSize())
+
     async def _read_collection(self, key: str, request: Any) -> Any:
         return await self._execute(LookupBatch, key, operation_of(request), request.ByteSize())
 
@@ -689,7 +695,7 @@ class Commands(ABC, Generic[Value]):
         self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, extra_seconds: float
     ) -> Any:
         first = self._inspect(lambda router: router.stream(key).address) or ""
-        if kind is not LookupBatch:
+        if kind not in (LookupBatch, UpkeepBatch):
             extra_seconds -= await self._await_abandoned(extra_seconds)
         call, timeout = UnaryOperation(operation), self._timeout + extra_seconds
         deadline = self.nodes.time() + timeout
@@ -720,13 +726,17 @@ class Commands(ABC, Generic[Value]):
         placement = self.placement
         return None if placement is None else placement.owners(key)[0]
 
-    async def _set(self, operation: pb.KeyOperation, size: int, extra_seconds: float = 0) -> SetResult:
+    async def _set(
+        self, operation: pb.KeyOperation, size: int, extra_seconds: float = 0, *, is_renewal: bool = False
+    ) -> SetResult:
         """Sends a write whose value has `size` bytes. `extra_seconds` is added to the client's timeout."""
         request = operation.set
         key = request.key
         kind = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
         with self._writing((key,)):
-            response = await self._execute(kind, key, operation, size, extra_seconds)
+            response = await self._execute(
+                UpkeepBatch if is_renewal else kind, key, operation, size, extra_seconds
+            )
         return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)
 
     def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:

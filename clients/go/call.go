@@ -32,6 +32,7 @@ type call struct {
 	attempt   **pb.Attempt     // The operation's field, if it is a write.
 	kind      batchKind
 	once      bool // The write is not idempotent, so its caller must learn whether it was executed.
+	renewal   bool // It continues the call that acquired a lock, so it waits for no abandoned write.
 	finished  bool
 
 	batch   *batch // Of the last attempt.
@@ -67,7 +68,7 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		defer cancel()
 	}
 	var heldBack error
-	if slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil }) {
+	if slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.renewal }) {
 		heldBack = c.abandoned.wait(ctx)
 	}
 	for _, call := range calls {

@@ -130,6 +130,16 @@ func TestCancelledWriteDoesNotFollowOneOfAnotherKey(t *testing.T) {
 	})
 }
 
+func TestLockIsRenewedWhileWritesAreHeldBack(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		lock := must(f.client.Lock(f.ctx, "lock", 300*time.Millisecond))
+		n.slowRequests.Store(1)
+		f.is(errorOf(f.cache.Set(f.cancelledSoon(), f.key, "late")), context.Canceled)
+		time.Sleep(time.Second)
+		f.is(lock.Unlock(f.ctx), nil)
+	})
+}
+
 func TestIncrementThatIsCancelledInTheQueueDoesNotHappen(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.slowRequests.Store(2)

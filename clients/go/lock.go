@@ -129,7 +129,10 @@ func (l *Lock) write(ctx context.Context) error {
 			request.Condition = &pb.SetRequest_IfVersion{IfVersion: l.version}
 		}
 		validUntil := time.Now().Add(l.ttl - l.ttl/50) // The node's clock may run faster.
-		version, err := l.cluster.set(ctx, request)
+		call := setCall(request)
+		call.renewal = l.token != 0
+		l.cluster.execute(ctx, call)
+		version, err := call.storedVersion()
 		switch {
 		case err == nil:
 			if l.version = version; time.Now().After(validUntil) {

@@ -649,6 +649,12 @@ class NonIdempotentBatch(OperationBatch):
         return outcome_unknown(self.node, error) if type(error) in NO_RESPONSE else error
 
 
+class UpkeepBatch(NonIdempotentBatch):
+    """Renewals of locks and push-backs of pops. They continue earlier calls, so they are never held back."""
+
+    __slots__ = ()
+
+
 def _response(result: pb.KeyResult) -> Any:
     """Returns the response in the result; None if an error is listed instead."""
     kind = result.WhichOneof("result")

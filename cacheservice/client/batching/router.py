@@ -21,6 +21,7 @@ from cacheservice.client.batching.batch import (
     ReadBatch,
     ReleaseLease,
     RevocationBatch,
+    UpkeepBatch,
     WriteBatch,
 )
 from cacheservice.client.batching.callers import Future, MultiKeyCaller, SingleKeyCallers
@@ -112,6 +113,8 @@ class Router(Dispatcher):
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
         self.abandoned = AbandonedWrites()
+        self._undoing: dict[Future[Any], Future[Any]] = {}
+        """The responses to abandoned pops, by the task that undoes each."""
         self._held: list[Batch] = []
         """Writes that wait for the abandoned ones, oldest first."""
         self._barriers: list[tuple[Future[Any], float]] = []
@@ -199,7 +202,11 @@ class Router(Dispatcher):
     ) -> Future[Any]:
         """Executes an operation whose value has `size` bytes; returns the response of its unary call."""
         stream = self.nearest_stream(key) if nearest else self.stream(key)
-        return stream.execute(kind, key, operation, size)
+        if kind is not UpkeepBatch:
+            return stream.execute(kind, key, operation, size)
+        future = self._new_future()
+        stream.add(UpkeepBatch([key], [operation], SingleKeyCallers([future]), self.deadlines()))
+        return future
 
     def read_many(
         self,
@@ -328,10 +335,11 @@ class Router(Dispatcher):
         if self._is_closed:
             batch.fail(Unavailable("the client was closed"))
             return None
-        is_new = not (batch.request_id or batch.has_waited)
+        is_new = not (batch.request_id or batch.has_waited or isinstance(batch, UpkeepBatch))
         if is_new and (self._held or self._must_wait()):
             self._begin_waiting()
             self._held.append(batch)
+            self._withdraw_pops([batch])
             return None
         if dropped := set(batch.cancelled_rows()):
             rows = [row for row in range(len(batch.keys)) if row not in dropped]
@@ -353,7 +361,9 @@ class Router(Dispatcher):
         return [batch for stream in streams for batch in stream.cancelled_writes()]
 
     def _must_wait(self) -> bool:
-        return bool(self.cancelled_writes() or (self.abandoned and self.abandoned.may_execute()))
+        return bool(
+            self._undoing or self.cancelled_writes() or (self.abandoned and self.abandoned.may_execute())
+        )
 
     def _begin_waiting(self) -> None:
         if not (self._held or self._barriers):
@@ -437,6 +447,23 @@ class Router(Dispatcher):
         self.abandoned.calls.append(call)
         call.response.add_done_callback(self._resume_writes)
         self._schedule_check()
+
+    def abandon_pop(self, response: Future[Any], undone: Future[Any]) -> None:
+        """Holds later writes back until a pop is `undone`. Its `response` is cancelled if it is not sent."""
+        self._undoing[undone] = response
+        undone.add_done_callback(self._on_undone)
+        self._withdraw_pops(self._held)
+
+    def _on_undone(self, undone: Future[Any]) -> None:
+        del self._undoing[undone]
+        self._resume_writes()
+
+    def _withdraw_pops(self, held: list[Batch]) -> None:
+        """Cancels the abandoned pops among the held writes, which would wait for themselves."""
+        if responses := set(self._undoing.values()):
+            for batch in held:
+                for response in responses.intersection(batch.receiver.awaited()):
+                    response.cancel()
 
     def _route_postponed(self) -> None:
         postponed, self._postponed = self._postponed, []
@@ -675,7 +702,7 @@ class Router(Dispatcher):
             self._check_waiting(now)
         self._route_postponed()
         self._close_departed()
-        if self.abandoned or not all(stream.is_idle for stream in streams):
+        if self.abandoned or self._undoing or not all(stream.is_idle for stream in streams):
             self._schedule_check()
 
 

@@ -81,6 +81,8 @@ class Nodes:
         self._penalized_until: dict[str, float] = {}
         self._member_addresses: set[str] = set()
         """The addresses that belong or belonged to a member, as opposed to a load balancer."""
+        self._departed: set[str] = set()
+        """The targets that are no longer members."""
         self._cluster_header = b""
         """The header with the expected cluster id, so that nodes of other clusters refuse calls."""
         self._turn = 0
@@ -98,6 +100,7 @@ class Nodes:
         self.addresses = list(dict.fromkeys([*members, *self.targets]))
         wanted = set(self.addresses)
         self._member_addresses = self._member_addresses.union(members) & wanted
+        self._departed = self._member_addresses.difference(members)
         self._cluster_header = encode_headers([(CLUSTER_HEADER, quote(cluster_id))])
         self._penalized_until = {a: end for a, end in self._penalized_until.copy().items() if a in wanted}
         for gone in set(self._stubs) - wanted:
@@ -153,7 +156,7 @@ class Nodes:
                     untried = self._attempt_order(self.time(), first)
             no_response = type(error) in NO_RESPONSE
             if no_response or isinstance(error, CUT_OFF):
-                self._penalized_until[address] = self.time() + PENALTY_SECONDS
+                self.penalize(address)
             if no_response:
                 sdk.count_unanswered(address, 1, error)
                 # A load balancer's address leads to the nodes even if all of them have moved.
@@ -192,6 +195,9 @@ class Nodes:
             await self.channel_type.sleep(min(_RETRY_PAUSE_SECONDS, deadline - self.time()))
             if self.time() >= deadline or not any(node.deduplicates for node in [*self._stubs.values()]):
                 raise unknown
+
+    def penalize(self, address: str) -> None:
+        self._penalized_until[address] = self.time() + PENALTY_SECONDS
 
     def probe(self) -> None:
         """Pings all connections after a timeout, since each dead one would cost another timeout."""
@@ -235,11 +241,16 @@ class Nodes:
         self._stubs.clear()
 
     def _attempt_order(self, now: float, first: str | None) -> list[str]:
-        """Returns all addresses: `first`, then the others in turn. Those that failed recently are last."""
+        """Returns all addresses: `first`, then the others in turn. Failed and departed nodes are last."""
         self._turn = (self._turn + 1) % len(self.addresses)
         rotated = [*self.addresses[self._turn :], *self.addresses[: self._turn]]
         return sorted(
-            rotated, key=lambda address: (self._penalized_until.get(address, 0.0) > now, address != first)
+            rotated,
+            key=lambda address: (
+                self._penalized_until.get(address, 0.0) > now,
+                address in self._departed,
+                address != first,
+            ),
         )
 
 

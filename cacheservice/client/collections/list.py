@@ -61,7 +61,8 @@ class ValueList(Collection[Value]):
     ) -> Popped[Value]:
         """Removes up to `count` elements from the end, or `at_front`, and returns them.
 
-        If the call is cancelled or interrupted, the elements are pushed back to where they were.
+        If the call is cancelled or interrupted, the elements are pushed back to where they were, before
+        any later write of this client.
 
         Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
@@ -182,16 +183,17 @@ class Pops:
         response.add_done_callback(lambda _: None if ended.done() else ended.set_result(None))
         return ended
 
-    def undo(self, pop: Pop) -> None:
-        """Pushes the pop's elements back onto their list, in the background."""
+    def undo(self, pop: Pop) -> asyncio.Task[None] | None:
+        """Returns the task that pushes the pop's elements back onto their list; None if it has not begun."""
         pop.is_undone = True
         if pop.response is None:
-            return
+            return None
         key = pop.request.key
         self._undone.setdefault(key, []).append((pop, pop.response))
         task = asyncio.create_task(self._push_back_all(key, self.undoing.get(key)))
         self.undoing[key] = task
         task.add_done_callback(lambda _: self.undoing.get(key) is task and self.undoing.pop(key))
+        return task
 
     async def settle(self, key: str, seconds: float | None = None) -> None:
         """Waits for the key's push-backs in flight, so that the next call sees their elements."""

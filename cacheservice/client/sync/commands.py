@@ -164,7 +164,7 @@ class BlockingCommands(Commands[Value]):
             self._opened.abandoned,
         )
         self._near = None
-        self._pops = Pops(lambda request: self._operate(request.key, request, is_write=True))
+        self._pops = Pops(self._push_back)
         self.circuit = CacheBreaker()
         if template._has_telemetry:
             sdk.observe(self, lambda commands, instruments: commands._telemetry.enable(instruments))

@@ -9,6 +9,8 @@ const OVERHEAD_BYTES = 400;
 export interface Scope {
   signal?: AbortSignal;
   traceparent?: string;
+  /** The renewal of a lock continues an earlier call, so it waits for no abandoned write. */
+  isRenewal?: boolean;
 }
 
 /** The result of a read that asks for the key's lease. */
@@ -81,6 +83,7 @@ export class Call {
     readonly traceparent: string | undefined,
     readonly resolve: (result: unknown) => void,
     readonly reject: (error: unknown) => void,
+    readonly isRenewal = false,
   ) {
     const set = request.kind === "operation" ? request.operation.set : undefined;
     const payload = request.kind === "set" ? request.value.length : set ? set.value.length + set.tags.join().length : 0;

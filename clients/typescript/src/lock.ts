@@ -107,7 +107,7 @@ export class Claim implements Lock {
   }
 
   readonly #renew = async (): Promise<void> => {
-    const mayBeOwn = this.held && (await this.#write({ signal: this.signal }).catch(() => true));
+    const mayBeOwn = this.held && (await this.#write({ signal: this.signal, isRenewal: true }).catch(() => true));
     if (mayBeOwn && this.held) this.#schedule();
     else this.#end();
   };

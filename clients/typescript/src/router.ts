@@ -38,7 +38,7 @@ export class Router implements Listener {
   }
 
   /** Executes a request. `T` is the type that `Batch.results` has for its kind. */
-  submit<T>(key: string, request: Request, effect: Effect, { signal, traceparent }: Scope): Promise<T> {
+  submit<T>(key: string, request: Request, effect: Effect, { signal, traceparent, isRenewal }: Scope): Promise<T> {
     return new Promise<unknown>((resolve, reject) => {
       const operation = request.kind === "operation" ? request.operation : undefined;
       if (effect !== Effect.None && !operation?.set?.leaseToken.length) this.onWrite?.(key, effect);
@@ -47,7 +47,7 @@ export class Router implements Listener {
       if (isClosed) throw new errors.UnavailableError("the client is closed");
       const { timeoutMs, maxPendingBytes } = this.settings;
       const now = performance.now();
-      const call = new Call(key, request, effect, now + timeoutMs, traceparent, resolve, reject);
+      const call = new Call(key, request, effect, now + timeoutMs, traceparent, resolve, reject, isRenewal);
       if (this.#pendingBytes + call.bytes > maxPendingBytes) {
         const message = `the calls in progress exceed maxPendingBytes, ${maxPendingBytes}`;
         throw new errors.ResourceExhaustedError(message, { reason: "OVERLOADED" });
@@ -127,7 +127,7 @@ export class Router implements Listener {
   #route(call: Call, now: number): void {
     if (call.isSettled) return;
     if (now >= call.deadline) return this.#timeOut(call);
-    if (now >= call.pausedUntil && (call.firstBatch || !this.#abandoned.blocks(call))) {
+    if (now >= call.pausedUntil && (call.firstBatch || call.isRenewal || !this.#abandoned.blocks(call))) {
       const connection = this.cluster.choose(call.key, call.tried, now);
       if (connection) {
         call.canFailOver = this.cluster.size - (call.tried?.size ?? 0) > 1;

@@ -61,7 +61,8 @@ async def test_closing_waits_until_an_emptied_list_is_restored(
     first = await cache.list("jobs").push(b"1", ttl=60, tags=["t"])
     consumer = await connect(address)
     pop = asyncio.create_task(consumer.list("jobs").pop())
-    await asyncio.sleep(0)
+    while not consumer._router().stream("jobs")._in_flight:
+        await asyncio.sleep(0)
     pop.cancel()
     await asyncio.wait([pop])
     await consumer.close()

@@ -46,7 +46,7 @@ class Network:
             raise fault("no response")
         return result
 
-    async def _set(self, operation: pb.KeyOperation, size: int) -> SetResult:
+    async def _set(self, operation: pb.KeyOperation, size: int, *, is_renewal: bool) -> SetResult:
         result = await self._call(decode.set_(operation.set, decode.Bounds(size, 1)))
         return SetResult(result.stored, result.version, 1)
 

@@ -14,6 +14,7 @@ from google.rpc.code_pb2 import DEADLINE_EXCEEDED, UNAVAILABLE
 
 from cacheservice.address import split_address
 from cacheservice.client import Client, SyncClient
+from cacheservice.client.batching.abandoned import AbandonedCall
 from cacheservice.client.commands import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, Unavailable, WrongKind
 from cacheservice.node.shard.completions import PINNED_MS
@@ -133,7 +134,9 @@ async def test_a_cancelled_write_is_not_sent_with_its_batch(play: Play, connect:
 
 async def relayed_pair(stack: AsyncExitStack) -> tuple[list[Relay], list[str]]:
     """Starts two nodes, and returns a relay to each, and the relays' addresses."""
-    cluster = await stack.enter_async_context(LocalCluster(2, max_value_bytes=2 * MAX_ON_STREAM))
+    cluster = await stack.enter_async_context(
+        LocalCluster(2, max_value_bytes=2 * MAX_ON_STREAM, max_collection_bytes=2 * MAX_ON_STREAM)
+    )
     relays = [await Relay.start(split_address(address)[1], stack) for address in cluster.addresses]
     return relays, [f"127.0.0.1:{relay.port}" for relay in relays]
 
@@ -187,6 +190,46 @@ async def test_held_writes_go_on_in_order_with_the_response_and_need_no_timer(
         await until(lambda: len(cache._router()._held) == len(counts))
     relay.release()
     assert await asyncio.gather(*counts) == [1, 2, 3, 4, 5]
+
+
+async def cancel_in_flight(relay: Relay, call: Coroutine[Any, Any, object]) -> None:
+    """Cancels a call whose request contains b"abandoned", and leaves that request in the relay."""
+    relay.holds_at = b"abandoned"
+    task = asyncio.create_task(call)
+    await until(lambda: relay.is_holding)
+    task.cancel()
+    await asyncio.wait([task])
+
+
+@pytest.mark.parametrize("size", [1, MAX_ON_STREAM + 1])
+async def test_a_cancelled_pop_does_not_restore_a_list_that_is_deleted_later(
+    stack: AsyncExitStack, connect: Connect, size: int
+) -> None:
+    (relay, _), addresses = await relayed_pair(stack)
+    cache = await connect(addresses[:1], 600, routing="proxy")
+    jobs = cache.list("abandoned")
+    for _ in range(4):
+        await jobs.push(bytes(size // 4 + 1))
+    await cancel_in_flight(relay, jobs.pop(4))
+    held = asyncio.create_task(cache.list("other").pop())
+    deleted = asyncio.create_task(cache.delete("abandoned"))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    held.cancel()  # It must not wait for itself.
+    relay.release()
+    await deleted
+    assert await jobs.size() == 0
+
+
+async def test_a_lock_is_renewed_while_writes_are_held_back(stack: AsyncExitStack, connect: Connect) -> None:
+    cache = await connect([address_of(await started(stack))])
+    async with cache.lock("lock", ttl=600) as lock:
+        response = asyncio.get_running_loop().create_future()
+        cache._router().abandon_call(AbandonedCall(inf, response))
+        assert lock._claim is not None
+        await lock._claim.renew(cache)
+        response.set_result(None)
+        assert (await cache.lookup("lock")).version > lock.token
 
 
 @pytest.mark.parametrize("publishes", [False, True])
