@@ -324,6 +324,11 @@ class ProcessCluster:
         return [node.address for node in self.running]
 
     @property
+    def listen_addresses(self) -> list[str]:
+        """Like `addresses`, but does not wait for nodes that are starting."""
+        return [address for node, address in list(self._listen.items()) if node.is_running]
+
+    @property
     def redis_urls(self) -> list[str]:
         """The `redis_url` of each running node. Needs the setting `redis_listen="127.0.0.1:0"`."""
         return [node.redis_url for node in self.running]
@@ -341,7 +346,7 @@ class ProcessCluster:
         The id may be that of a node that has exited. `flags` are added to the cluster's. The cluster's
         `source` is not inherited, so that a test can upgrade one node at a time.
         """
-        seeds = [self._listen[node] for node in self.running]
+        seeds = self.listen_addresses
         node = self._spawn(node_id, flags, listen or f"127.0.0.1:{free_port()}", seeds, source)
         if wait:
             node.wait_ready()

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, suppress
+from collections import deque
+from contextlib import AsyncExitStack, closing, suppress
+from typing import Self
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Relay:
@@ -19,6 +23,8 @@ class Relay:
         self.connections = 0
         self.request_bytes = self.response_bytes = 0
         """Bytes sent by the clients, and by the server."""
+        self.delay = 0.0
+        """Seconds by which data is delayed, in each direction."""
         self.swallows = False
         self.cuts = 0
         """Number of connections still to close, each when its data contains `cuts_at`."""
@@ -30,9 +36,10 @@ class Relay:
         self.is_holding = False
         self._released = asyncio.Event()
         self._times_forgotten = 0
+        self._serving: set[asyncio.Task[None]] = set()
 
     @classmethod
-    async def start(cls, to: int, stack: AsyncExitStack) -> Relay:
+    async def start(cls, to: int, stack: AsyncExitStack) -> Self:
         relay = cls(to)
         listening = await asyncio.start_server(relay._serve, "127.0.0.1", 0)
         stack.callback(listening.close)
@@ -49,21 +56,32 @@ class Relay:
         """Drops all further data on open connections, like a firewall that lost its state. New ones work."""
         self._times_forgotten += 1
 
+    async def disconnect(self) -> None:
+        """Closes the open connections."""
+        for task in self._serving:
+            task.cancel()
+        await asyncio.gather(*self._serving)
+
+    async def _connect(self) -> Streams:
+        return await asyncio.open_connection("127.0.0.1", self.to)
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
-        there, to = await asyncio.open_connection("127.0.0.1", self.to)
-        try:
-            # Python 3.11 logs an error if this task ends as cancelled, as it does when its loop ends.
-            with suppress(ConnectionError, asyncio.CancelledError):
+        task = asyncio.current_task()
+        assert task is not None
+        self._serving.add(task)
+        task.add_done_callback(self._serving.discard)
+        # Python 3.11 logs an error if this task ends as cancelled, as it does when its loop ends.
+        with closing(writer), suppress(ConnectionError, asyncio.CancelledError):
+            there, to = await self._connect()
+            with closing(to):
                 await asyncio.gather(self._pass(reader, to), self._pass(there, writer, is_back=True))
-        finally:
-            writer.close()
-            to.close()
 
     async def _pass(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_back: bool = False
     ) -> None:
         is_lost, times_forgotten = False, self._times_forgotten
+        delayed: deque[bytes] = deque()
         while data := await reader.read(65_536):
             self.request_bytes += len(data) * (not is_back)
             self.response_bytes += len(data) * is_back
@@ -76,6 +94,20 @@ class Relay:
                 self._released.clear()
                 await self._released.wait()
             is_lost = is_lost or self.swallows or times_forgotten != self._times_forgotten
-            if not is_lost:
+            if is_lost:
+                continue
+            if self.delay:
+                delayed.append(data)
+                asyncio.get_running_loop().call_later(self.delay, _write_oldest, delayed, writer)
+            else:
                 writer.write(data)
+        while delayed:  # noqa: ASYNC110
+            await asyncio.sleep(self.delay)
         writer.close()
+
+
+def _write_oldest(delayed: deque[bytes], writer: asyncio.StreamWriter) -> None:
+    """Keeps the order of the data: timers that are due at the same time may run in any order."""
+    data = delayed.popleft()
+    if not writer.is_closing():
+        writer.write(data)
