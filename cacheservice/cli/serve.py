@@ -26,6 +26,7 @@ from cacheservice.server.config import (
     MIN_BUFFER_BYTES,
     MIN_MEMORY,
     SIZES,
+    TABLES,
     LoadSettings,
     MiB,
     Settings,
@@ -114,7 +115,7 @@ def _flags() -> inspect.Signature:
     options = {
         name: _option(name)
         for name in sorted(Settings.model_fields, key=lambda name: name in LoadSettings.model_fields)
-        if name != "namespaces"
+        if name not in TABLES
     }
     options["host"] = typer.Option("--host", hidden=True)
     return inspect.Signature(

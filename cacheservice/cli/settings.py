@@ -13,7 +13,14 @@ from typing import Any, NamedTuple
 
 from pydantic import ByteSize, ValidationError
 
-from cacheservice.server.config import INSTEAD_OF_HOST, SIZES, NamespaceSettings, Settings
+from cacheservice.server.config import (
+    INSTEAD_OF_HOST,
+    SIZES,
+    TABLES,
+    NamespaceSettings,
+    RegionSettings,
+    Settings,
+)
 from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
 from cacheservice.units import A_DURATION, A_SIZE
 
@@ -42,7 +49,7 @@ _EXPECTED = {
     "bool_parsing": "true or false",
     "byte_size": A_SIZE,
     "byte_size_unit": A_SIZE,
-    "dict_type": "a table of namespaces, each with its settings",
+    "dict_type": "a table of {name}, each with its settings",
     "float_parsing": "a number",
     "greater_than": "above {gt}",
     "greater_than_equal": "at least {ge}",
@@ -129,14 +136,14 @@ def _read_variables() -> dict[str, Any]:
     given = {name.upper(): value for name, value in os.environ.items() if value}
     names = (*Settings.model_fields, "host")
     values = {name: given[variable_of(name)] for name in names if variable_of(name) in given}
-    if text := values.get("namespaces"):
-        try:
-            values["namespaces"] = json.loads(text)
-        except ValueError as error:
-            example = '{"session": {"default_ttl_seconds": 1800}}'
-            raise InvalidSettings(
-                f"{variable_of('namespaces')} must be JSON such as {example}, got {text!r} ({error})"
-            ) from None
+    for name, example in TABLES.items():
+        if text := values.get(name):
+            try:
+                values[name] = json.loads(text)
+            except ValueError as error:
+                raise InvalidSettings(
+                    f"{variable_of(name)} must be JSON such as {example}, got {text!r} ({error})"
+                ) from None
     return values
 
 
@@ -172,24 +179,28 @@ def _describe(detail: Any, location: Location, sources: Sequence[_Source]) -> st
     if not location:
         return message + _origins(message, sources)
     label, name, value = _label(location, sources), str(location[-1]), detail["input"]
+    if detail["type"] == "missing":
+        return f"{label} is required"
     if detail["type"] == "extra_forbidden":
-        return f"{label} {_describe_unknown(name, in_namespace=len(location) > 1)}"
+        return f"{label} {_describe_unknown(name, location[0])}"
     if detail["type"] == "float_parsing" and name.endswith("_seconds"):
         message = f"must be {A_DURATION}"
     elif expected := _EXPECTED.get(detail["type"]):
         bounds = {key: _format_bound(name, bound) for key, bound in detail.get("ctx", {}).items()}
-        message = f"must be {expected.format(**bounds)}"
+        message = f"must be {expected.format(name=name, **bounds)}"
     message = re.sub("^(Input|String) should", "must", message)
     got = f"{value:.12g}" if isinstance(value, float) else repr(value)
     return f"{label} {message}, got {got}" if message.startswith("must") else f"{label}: {message}"
 
 
-def _describe_unknown(name: str, *, in_namespace: bool) -> str:
-    if in_namespace and name in Settings.model_fields:
-        return "is a setting of the node, not of a namespace; in a file, put it above the first [table]"
+def _describe_unknown(name: str, table: str | int) -> str:
+    if table in TABLES and name in Settings.model_fields:
+        kind = str(table).removesuffix("s")
+        return f"is a setting of the node, not of a {kind}; in a file, put it above the first [table]"
     if name in NamespaceSettings.model_fields:
         return "is a setting of a namespace; put it under [namespaces.NAME]"
-    known = list((NamespaceSettings if in_namespace else Settings).model_fields)
+    fields = {"namespaces": NamespaceSettings.model_fields, "regions": RegionSettings.model_fields}
+    known = list(fields.get(str(table), Settings.model_fields))
     synonym = _SYNONYMS.get(name.replace("-", "_"))
     meant = synonym if synonym in known else _similar(name, known)
     advice = f"did you mean {meant}?" if meant else "docs/reference/settings.md lists them all"

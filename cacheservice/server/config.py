@@ -58,6 +58,7 @@ MIN_BUFFER_BYTES = 64 * MiB
 """Minimum default of max_buffer_memory, however small max_memory is."""
 MAX_PORT = 65_535
 MAX_WORKERS = 64
+MAX_PEER_REGIONS = 7
 MAX_JOURNAL_SNAPSHOT_SECONDS = 600
 """Maximum of snapshot_seconds with a journal: the time for which nodes remember deletions."""
 ENTRY_SLACK = 64 * KiB
@@ -105,6 +106,7 @@ Consistency = Literal["default", "strict"]
 Replication = Literal["all", "async"]
 Journaling = Literal["none", "second", "write"]
 Compressing = Literal["off", "dictionary"]
+RegionMode = Literal["local", "invalidate", "copy"]
 
 
 class LoadSettings(BaseModel):
@@ -175,6 +177,8 @@ class NamespaceSettings(LoadSettings):
     """When writes are on the disk; by default as for the rest of the node."""
     compression: Compressing | None = None
     """How values are kept in memory; by default as for the rest of the node."""
+    regions: RegionMode = "local"
+    """What a write does in the other regions: nothing, remove the key, or store the value."""
 
     @model_validator(mode="after")
     def _check_consistency(self) -> NamespaceSettings:
@@ -190,6 +194,40 @@ def _check_ttls(default_ttl_seconds: float, max_ttl_seconds: float) -> None:
     if 0 < max_ttl_seconds < default_ttl_seconds:
         bound = f"at most max_ttl_seconds ({max_ttl_seconds:g})"
         raise ValueError(f"default_ttl_seconds ({default_ttl_seconds:g}) must be {bound}")
+
+
+class RegionSettings(BaseModel):
+    """How a node calls another region. Changed files are reloaded."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    address: Address
+    """HOST:PORT that leads to any of the region's nodes, such as that of a TCP load balancer."""
+    tls_ca: FilePath | None = None
+    """CA certificates that sign the certificates of the region's nodes, as PEM."""
+    tls_cert: FilePath | None = None
+    """A client certificate that the region accepts, as PEM."""
+    tls_key: FilePath | None = None
+    """The certificate's private key, as PEM without a passphrase."""
+    tls_server_name: Annotated[str, Field(max_length=MAX_NAME_LENGTH)] = ""
+    """Name in the certificates of the region's nodes; by default the host of address."""
+    token_file: FilePath | None = None
+    """File with the token by which the region's access file knows this region."""
+
+    @model_validator(mode="after")
+    def _check_certificates(self) -> RegionSettings:
+        if self.certificates() is None:
+            for name in ("tls_cert", "tls_key", "tls_server_name", "token_file"):
+                if getattr(self, name):
+                    raise ValueError(f"{name} needs tls_ca")
+        return self
+
+    def certificates(self) -> Certificates | None:
+        """Loads the credentials from their files; None without TLS. Raises ValueError for unusable ones."""
+        if self.tls_ca is None:
+            return None
+        tls = Tls(self.tls_ca, self.tls_cert, self.tls_key, self.tls_server_name, self.token_file)
+        return Certificates(tls, "tls_")
 
 
 class Settings(LoadSettings, BaseSettings):
@@ -370,6 +408,19 @@ class Settings(LoadSettings, BaseSettings):
     """Settings of individual namespaces: [namespaces.NAME] in the TOML file, JSON in the environment.
     Settings that a namespace leaves out have their defaults, not the node's values, except for policy,
     consistency, replication, journal and compression."""
+    region: Name = Field("", validate_default=False)
+    """Name of this cluster's region, by which the other regions know it."""
+    regions: dict[Name, RegionSettings] = {}
+    """All other regions, at most 7: [regions.NAME] in the TOML file, JSON in the environment. Each has an
+    address, and for TLS tls_ca, tls_cert, tls_key, tls_server_name and token_file."""
+    regions_default: RegionMode = "local"
+    """What a write does in the other regions: nothing (local), remove the key (invalidate), or store the
+    value (copy). Applies to namespaces without settings of their own; the others have the setting regions."""
+    region_queue_bytes: Annotated[Size, Field(ge=64 * KiB)] = ByteSize(16 * MiB)
+    """Memory in each worker for the keys whose changes other regions still lack. Beyond it, those regions
+    later compare or remove whole namespaces."""
+    region_warm_bytes_per_second: Annotated[Size, Field(ge=64 * KiB)] = ByteSize(8 * MiB)
+    """Maximum rate at which a new or emptied region fetches entries from another one."""
     config: FilePath | None = None
     """Path of a TOML file with settings, such as max_memory = "4GiB". Flags and variables override it."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
@@ -380,9 +431,13 @@ class Settings(LoadSettings, BaseSettings):
 
     @model_validator(mode="before")
     @classmethod
-    def _reject_host(cls, given: object) -> object:
+    def _reject_mistaken_names(cls, given: object) -> object:
         if isinstance(given, dict) and "host" in given:
             raise ValueError(f"host is not a setting: {INSTEAD_OF_HOST}")
+        if isinstance(given, dict) and isinstance(given.get("regions"), str):
+            raise ValueError(
+                "regions lists the other regions; outside a namespace, the mode is regions_default"
+            )
         return given
 
     @model_validator(mode="after")
@@ -402,6 +457,7 @@ class Settings(LoadSettings, BaseSettings):
         _check_strict(self)
         _check_journal(self)
         _check_transport(self)
+        _check_regions(self)
         if sum(self.shares.values()) > MAX_SHARES:
             shares = ", ".join(f"{name} {share:g}" for name, share in self.shares.items())
             raise ValueError(
@@ -484,7 +540,16 @@ class Settings(LoadSettings, BaseSettings):
         return (init_settings, env_settings, TomlConfigSettingsSource(settings_cls, file))
 
 
-SIZES = frozenset(name for name in Settings.model_fields if name.endswith(("_memory", "_bytes", "_rate")))
+TABLES = {
+    "namespaces": '{"session": {"default_ttl_seconds": 1800}}',
+    "regions": '{"us": {"address": "cache.us.example.com:7700"}}',
+}
+"""The settings that are tables and have no flag, each with an example of its variable."""
+SIZES = frozenset(
+    name
+    for name in Settings.model_fields
+    if name.endswith(("_memory", "_bytes", "_rate", "_bytes_per_second"))
+)
 """Names of the settings that are in bytes."""
 
 
@@ -522,6 +587,25 @@ def _check_strict(settings: Settings) -> None:
             raise ValueError(f"{prefix}journal = {own.journal!r} {conflict} journals every write")
         if name and own.policy:
             raise ValueError(f"{prefix}policy = {own.policy!r} {conflict} never evicts")
+
+
+def _check_regions(settings: Settings) -> None:
+    if settings.regions and not settings.region:
+        raise ValueError("regions needs region, the name of this cluster's own region")
+    if len(settings.regions) > MAX_PEER_REGIONS:
+        raise ValueError(f"regions must have at most {MAX_PEER_REGIONS} entries, got {len(settings.regions)}")
+    for name, peer in settings.regions.items():
+        if name == settings.region:
+            raise ValueError(f"regions.{name} is this cluster's own region; list only the others")
+        if settings.tls_ca and not peer.tls_ca:
+            raise ValueError(f"regions.{name} needs tls_ca: a node with TLS sends nothing in plaintext")
+    modes = {name: namespace.regions for name, namespace in settings.namespaces.items()}
+    for name, mode in {"": settings.regions_default, **modes}.items():
+        setting = f"namespaces.{name}.regions = {mode!r}" if name else f"regions_default = {mode!r}"
+        if mode != "local" and settings.is_strict(name):
+            raise ValueError(f"{setting} contradicts consistency = 'strict', which holds within one region")
+        if mode != "local" and not settings.region:
+            raise ValueError(f"{setting} needs region, the name of this cluster's own region")
 
 
 def _check_journal(settings: Settings) -> None:
@@ -624,6 +708,6 @@ def as_markdown() -> str:
     """Formats the settings as the table in docs/reference/settings.md."""
     rows = ["| flag, variable | default | meaning |", "|---|---|---|"]
     for name in Settings.model_fields:
-        flag = "" if name == "namespaces" else f"`{flag_of(name)}`, "
+        flag = "" if name in TABLES else f"`{flag_of(name)}`, "
         rows.append(f"| {flag}`{variable_of(name)}` | {default_of(name)} | {description_of(name)} |")
     return "\n".join(rows) + "\n"

@@ -77,8 +77,10 @@ def store_of(settings: Settings) -> Store | PartitionedStore:
 
 
 def namespaces_of(settings: Settings) -> Namespaces:
-    names = NamespaceSettings.model_fields.keys() & Settings.model_fields.keys() - {"policy"}
-    default = NamespaceSettings.model_construct(**{name: getattr(settings, name) for name in names})
+    names = NamespaceSettings.model_fields.keys() & Settings.model_fields.keys() - {"policy", "regions"}
+    default = NamespaceSettings.model_construct(
+        regions=settings.regions_default, **{name: getattr(settings, name) for name in names}
+    )
     return Namespaces(
         _policy(default, settings),
         {name: _policy(namespace, settings) for name, namespace in settings.namespaces.items()},

@@ -81,6 +81,10 @@ def required_rights(operation: Operation) -> Sequence[tuple[Action, str]]:
             assert_never(operation)
 
 
+def _account_of(principal: Principal) -> str:
+    return UNRESTRICTED if principal.role in ("node", "operator") else principal.name
+
+
 class TokenBucket:
     """Limits operations per second, with a burst of one second. A large batch may overdraw the bucket."""
 
@@ -108,8 +112,8 @@ class TokenBucket:
 class Access:
     """Enforces the access file. Without a file, every caller may do everything.
 
-    The services in `open_to_all` need no credentials. The services in `for_nodes` and `for_operators` need
-    that role. Nodes have all rights.
+    The services in `open_to_all` need no credentials. The services in `for_nodes`, `for_operators` and
+    `for_regions` need that role. Nodes have all rights, and regions no others.
     """
 
     def __init__(
@@ -119,11 +123,13 @@ class Access:
         open_to_all: Collection[str] = (),
         for_nodes: Collection[str] = (),
         for_operators: Collection[str] = (),
+        for_regions: Collection[str] = (),
     ) -> None:
         self._file = file
         self._open = tuple(f"/{service}/" for service in open_to_all)
         self._for_nodes = tuple(f"/{service}/" for service in for_nodes)
         self._for_operators = tuple(f"/{service}/" for service in for_operators)
+        self._for_regions = tuple(f"/{service}/" for service in for_regions)
         self._principals: dict[tuple[tuple[str, ...], str], Principal] = {}
         self._rates: dict[str, TokenBucket] = {}
         self.budgets = Budgets(self._on_budget_exceeded)
@@ -190,6 +196,14 @@ class Access:
                 f"the caller has a certificate for node {ids}, not for {format_key(node_id)}"
             )
 
+    def check_region(self, call: Identity, region: str) -> None:
+        """Raises PermissionDenied if the caller has the credentials of another region than it claims."""
+        if self._file is not None:
+            caller = self._principal_of(call)
+            if caller.role == "region" and caller.name != region:
+                self.refuse(caller.name)
+                raise PermissionDenied(f"the caller is region {caller.name}, not {format_key(region)}")
+
     def quotas(self) -> Sequence[Quota]:
         """Returns how much memory applications may hold by the present rules."""
         return () if self._file is None else self._file.rules.quotas
@@ -203,6 +217,11 @@ class Access:
             raise self._wrong_role(caller, "nodes")
         if caller.role == "application" and path.startswith(self._for_operators):
             raise self._wrong_role(caller, "operators")
+        if path.startswith(self._for_regions):
+            if caller.role not in ("region", "node"):
+                raise self._wrong_role(caller, "regions")
+        elif caller.role == "region":
+            raise self._wrong_role(caller, "callers of this region")
 
     def _check_open_call(self, call: Identity, path: str) -> None:
         """Like `check_call`, but spares Exchange: its client can retry a refused batch with a new token."""
@@ -211,7 +230,11 @@ class Access:
 
     def authenticate(self, certificate_names: tuple[str, ...], authorization: str) -> Caller:
         """Returns the caller with these credentials. Needs an access file. Raises Unauthenticated."""
-        return Caller(self._lookup(certificate_names, authorization).name, certificate_names, authorization)
+        principal = self._lookup(certificate_names, authorization)
+        if principal.role == "region":
+            self.refuse(principal.name)
+            raise Unauthenticated(f"the credentials of region {principal.name} are not those of a client")
+        return Caller(principal.name, certificate_names, authorization)
 
     def principal(self, caller: Caller) -> Principal:
         """Returns the caller's current rights. Needs an access file. Raises Unauthenticated."""
@@ -303,17 +326,17 @@ class Access:
 
     def account_of_call(self, call: Identity) -> str:
         """Returns the account for an open call or its connection. Callers that are unknown share one."""
-        account = self.account_of(call.peer_names, call.headers.get("authorization", ""))
-        return UNKNOWN_CALLERS if account is None else account
+        if self._file is None:
+            return UNRESTRICTED
+        principal = self._find(call.peer_names, call.headers.get("authorization", ""))
+        return UNKNOWN_CALLERS if principal is None else _account_of(principal)
 
     def account_of(self, certificate_names: tuple[str, ...], authorization: str) -> str | None:
-        """Returns the account for these credentials, or None if they are unknown. Counts no refusal."""
+        """Returns the account for a client's credentials, or None for any others. Counts no refusal."""
         if self._file is None:
             return UNRESTRICTED
         principal = self._find(certificate_names, authorization)
-        if principal is None:
-            return None
-        return principal.name if principal.role == "application" else UNRESTRICTED
+        return None if principal is None or principal.role == "region" else _account_of(principal)
 
     def account(self, caller: Caller, on_behalf_of: str = "") -> str:
         """Returns the account that is charged for a stream's memory. Only a node can name another caller."""

@@ -77,10 +77,10 @@ class Permission:
 
 
 class Principal(NamedTuple):
-    """A node, operator or application in the access file, with its rights."""
+    """A node, operator, application or other region in the access file, with its rights."""
 
     name: str
-    role: Literal["node", "operator", "application"]
+    role: Literal["node", "operator", "application", "region"]
     read: Permission
     write: Permission
     invalidate: Permission
@@ -107,6 +107,10 @@ class _Section(BaseModel):
 class _Identity(_Section):
     certificates: tuple[str, ...] = ()
     tokens: tuple[TokenHash, ...] = ()
+
+
+class _Region(_Identity):
+    """Another region, which may call RegionService and nothing else."""
 
 
 class _Nodes(_Section):
@@ -150,10 +154,12 @@ class _Contents(_Section):
     nodes: _Nodes
     operators: dict[str, _Identity] = {}
     applications: dict[str, _Application] = {}
+    regions: dict[str, _Region] = {}
 
     def identities(self) -> Iterator[tuple[str, _Identity]]:
         yield from self.operators.items()
         yield from self.applications.items()
+        yield from self.regions.items()
 
     @model_validator(mode="after")
     def _check_credentials_are_unique(self) -> Self:
@@ -169,7 +175,7 @@ class _Contents(_Section):
                 if self.nodes.ids_in([credential]):
                     raise ValueError(f"{credential} stands for both 'nodes' and {name!r}")
                 seen[credential] = name
-        if EVERYBODY in self.operators:
+        if EVERYBODY in self.operators or EVERYBODY in self.regions:
             raise ValueError(f"{EVERYBODY!r} can only be an application")
         return self
 
@@ -194,7 +200,7 @@ class Rules:
         ]
         self.accounts = _accounts(contents.applications)
         self.names = [name for name, _ in contents.identities()]
-        """The names of all operators and applications."""
+        """The names of all operators, applications and regions."""
         self._by_token: dict[str, Principal] = {}
         self._everybody: Principal | None = None
         for name, identity in contents.identities():
@@ -234,6 +240,9 @@ def _accounts(applications: dict[str, _Application]) -> Accounts:
 
 
 def _principal(name: str, identity: _Identity) -> Principal:
+    if isinstance(identity, _Region):
+        read, write, invalidate = (Permission(name, action, ()) for action in ACTIONS)
+        return Principal(name, "region", read, write, invalidate)
     if not isinstance(identity, _Application):
         return Principal.with_all_rights(name, "operator")
     read, write, invalidate = (Permission(name, action, getattr(identity, action)) for action in ACTIONS)

@@ -70,6 +70,26 @@ tls:
   # with a secretName of your own, they then have full access.
   accessSecret: ""
 
+# Replication between regions, each of which is a release (docs/operations/regions.md). What is replicated is set by
+# settings.namespaces.NAME.regions.
+regions:
+  # This region's name.
+  name: ""
+  # All other regions, by name.
+  #   peers:
+  #     us:
+  #       address: cache.us.example.com:7700
+  #       # For TLS, a secret with that region's ca.crt, and with the credentials that it accepts from this one.
+  #       secretName: cache-us
+  #       # certificate (tls.crt and tls.key in the secret), token (token), or both.
+  #       credentials: [certificate]
+  #       # That region's tls.serverName; by default the same as here.
+  #       serverName: cacheservice
+  peers: {}
+  # The Service NAME-regions, which the other regions call. It has the same fields as `service`.
+  service:
+    type: ClusterIP
+
 # Restricts who can connect, if the cluster's network plugin supports that.
 networkPolicy:
   enabled: true
@@ -78,6 +98,10 @@ networkPolicy:
   #     - namespaceSelector: {}
   clients:
     - podSelector: {}
+  # The pods and load balancers of regions.peers, as in a NetworkPolicy:
+  #   regions:
+  #     - ipBlock: {cidr: 10.2.0.0/16}
+  regions: []
   # Allowed destinations besides other nodes and DNS, as rules of a NetworkPolicy. For a collector:
   #   extraEgress:
   #     - to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]

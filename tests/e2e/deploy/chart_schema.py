@@ -23,6 +23,8 @@ CHOSEN_BY_CHART = frozenset(
             "failure_domain",
             "zone",
             "ordinal",
+            "region",
+            "regions",
         ),
         *("tls_cert", "tls_key", "tls_ca", "tls_server_name", "access_file", "max_memory", "data_dir"),
     }

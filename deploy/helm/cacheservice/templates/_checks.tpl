@@ -4,6 +4,7 @@
   {{- fail (printf "image.tag: put the tag in quotes. YAML has read it as the number %v, which may have lost digits, as 1.10 does" .Values.image.tag) -}}
 {{- end -}}
 {{- include "cacheservice.checkPersistence" . -}}
+{{- include "cacheservice.checkRegions" .Values -}}
 {{- include "cacheservice.checkMetrics" .Values.metrics -}}
 {{- end -}}
 
@@ -27,6 +28,18 @@
   {{- $needed := divf 2 (.Values.settings.snapshot_share | default 0.8) | addf $journals | mulf $mib | ceil | int -}}
   {{- if lt (include "cacheservice.mib" $volume.size | int) $needed -}}
     {{- fail (printf "persistence.size: maxMemory=%s needs at least %dMi, got %s. If you have expanded the existing volumes, set persistence.checkSize=false" .Values.maxMemory $needed $volume.size) -}}
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "cacheservice.checkRegions" -}}
+{{- range $name, $peer := (.regions).peers -}}
+  {{- if or (not $.regions.name) (eq $name $.regions.name) -}}
+    {{- fail "regions.name must be this region's name, which is not among regions.peers" -}}
+  {{- else if and $.tls.enabled (not $peer.secretName) -}}
+    {{- fail (printf "regions.peers.%s.secretName is required with tls.enabled" $name) -}}
+  {{- else if and $.networkPolicy.enabled (not $.networkPolicy.regions) -}}
+    {{- fail "networkPolicy.regions must list the networks of regions.peers" -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}

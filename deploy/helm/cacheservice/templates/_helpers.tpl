@@ -72,6 +72,8 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
 {{- $drain := include "cacheservice.drainSeconds" . | int -}}
 {{- $derived := dict "max_memory" .Values.maxMemory "drain_seconds" $drain "warmup_timeout_seconds" (max 600 (mul 3 $drain)) -}}
 {{- if .Values.persistence.enabled }}{{ $_ := set $derived "data_dir" "/data" }}{{ end -}}
+{{- with (.Values.regions).name }}{{ $_ := set $derived "region" . }}{{ end -}}
+{{- if (.Values.regions).peers }}{{ $_ := include "cacheservice.peerRegions" . | fromYaml | set $derived "regions" }}{{ end -}}
 {{- $settings := mergeOverwrite $derived (deepCopy .Values.settings) -}}
 {{- /* YAML reads an unquoted `off` as false. */ -}}
 {{- range append (values ($settings.namespaces | default dict)) $settings -}}
@@ -79,6 +81,26 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
 {{- end -}}
 {{- range $name, $value := $settings }}
 CACHESERVICE_{{ upper $name }}: {{ include "cacheservice.text" $value | quote }}
+{{- end }}
+{{- end -}}
+
+{{/* The setting `regions`. */}}
+{{- define "cacheservice.peerRegions" -}}
+{{- range $name, $peer := .Values.regions.peers }}
+{{ quote $name }}:
+  address: {{ quote $peer.address }}
+  {{- if $peer.secretName }}
+  {{- $credentials := $peer.credentials | default (list "certificate") }}
+  tls_ca: /regions/{{ $name }}/ca.crt
+  tls_server_name: {{ $peer.serverName | default $.Values.tls.serverName | quote }}
+  {{- if has "certificate" $credentials }}
+  tls_cert: /regions/{{ $name }}/tls.crt
+  tls_key: /regions/{{ $name }}/tls.key
+  {{- end }}
+  {{- if has "token" $credentials }}
+  token_file: /regions/{{ $name }}/token
+  {{- end }}
+  {{- end }}
 {{- end }}
 {{- end -}}
 

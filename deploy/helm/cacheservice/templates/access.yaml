@@ -10,6 +10,11 @@ stringData:
   access.toml: |
     [nodes]
     certificates = [{{ .Values.tls.serverName | quote }}]
+    {{- range $name, $_ := (.Values.regions).peers }}
+
+    [regions.{{ $name }}]
+    certificates = ["CN=cacheservice-region-{{ $name }}"]
+    {{- end }}
 
     # All other callers may use all keys, but are neither nodes nor operators.
     [applications."*"]

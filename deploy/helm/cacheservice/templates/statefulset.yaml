@@ -176,6 +176,13 @@ spec:
               readOnly: true
             {{- end }}
             {{- end }}
+            {{- range $name, $peer := (.Values.regions).peers }}
+            {{- if $peer.secretName }}
+            - name: region-{{ $name }}
+              mountPath: /regions/{{ $name }}
+              readOnly: true
+            {{- end }}
+            {{- end }}
       volumes:
         - name: tmp
           emptyDir:
@@ -186,6 +193,14 @@ spec:
         - name: access
           secret:
             secretName: {{ include "cacheservice.accessSecret" . | quote }}
+            defaultMode: 0440
+        {{- end }}
+        {{- end }}
+        {{- range $name, $peer := (.Values.regions).peers }}
+        {{- with $peer.secretName }}
+        - name: region-{{ $name }}
+          secret:
+            secretName: {{ quote . }}
             defaultMode: 0440
         {{- end }}
         {{- end }}
