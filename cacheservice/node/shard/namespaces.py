@@ -30,6 +30,16 @@ class Guarantee(IntEnum):
     """Like DURABLE, but only a majority ever serves, and reads are confirmed by the replicas."""
 
 
+class RegionMode(IntEnum):
+    """What a write or deletion does in the other regions."""
+
+    LOCAL = 0
+    INVALIDATE = 1
+    """It removes the key there."""
+    COPY = 2
+    """It is repeated there, and so is a load."""
+
+
 @dataclass(frozen=True, slots=True)
 class NamespacePolicy:
     """Policy for the keys of a namespace. A duration or limit of 0 is disabled."""
@@ -61,6 +71,7 @@ class NamespacePolicy:
     """Whether values are compressed with a dictionary if that saves enough."""
     is_strict: bool = False
     """Whether all operations on a key are linearizable, and entries are never evicted."""
+    regions: RegionMode = RegionMode.LOCAL
 
     @property
     def guarantee(self) -> Guarantee:
@@ -118,6 +129,11 @@ class Namespaces:
             return self.of(prefix).journal
         named = [policy.journal for name, policy in self.by_name.items() if name.startswith(prefix)]
         return max([self.default.journal, *named])
+
+    def region_modes(self, prefix: str = "") -> set[RegionMode]:
+        """Returns the modes other than LOCAL of all keys that may begin with the prefix."""
+        named = [policy for name, policy in self.by_name.items() if name.startswith(prefix)]
+        return {policy.regions for policy in (self.of(prefix), *named) if policy.regions}
 
     @property
     def max_early_refresh(self) -> float:

@@ -1,0 +1,1 @@
+"""Asynchronous replication between clusters; see docs/design/regions.md."""

@@ -1,0 +1,119 @@
+"""The settings of regions, their messages, and the interface of the link between them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import NamedTuple, Protocol
+
+from cacheservice.node.operations import Change
+from cacheservice.node.regions.rows import Row
+
+TIMEOUT_MS = 10_000
+"""Time after which a request between regions is given up, and its values are no longer accepted."""
+BATCH_ROWS = 1_000
+BATCH_BYTES = 256 << 10
+"""Maximum size of the keys and entries in a message, unless it has only one entry."""
+
+
+@dataclass(frozen=True, slots=True)
+class RegionsConfig:
+    """The name of this cluster's region, and those of all others."""
+
+    name: str
+    peers: tuple[str, ...]
+    queue_bytes: int = 64 << 20
+    """Memory limit of a node's outbox."""
+    warm_bytes_per_second: int = 8 << 20
+    """Maximum rate at which the cluster pulls entries from its peers."""
+
+
+class Action(IntEnum):
+    """What a request asks for. Only the first three are accepted from another region."""
+
+    DELIVER = 1
+    """Apply the rows. Those that are `refused` must be sent again."""
+    COMPARE = 2
+    """Refuse the rows whose entries differ. `stamp` is a digest, and `written` the remaining life in ms."""
+    PULL = 3
+    """Return the entries at the cursor."""
+    FILL = 4
+    """Store pulled entries, where their keys have none."""
+    HOLD = 5
+    """Let no value travel that these rows cover, because they are about to be applied."""
+    SHARE = 6
+    """Add the rows to the outbox."""
+    TRIM = 7
+    """Forget the copies of the sender's rows. Each row names a region, which has all below its `serial`."""
+
+
+class Cursor(NamedTuple):
+    """A position in the entries of a cluster, which are ordered by hotness and then by node."""
+
+    part: int = 0
+    node_id: str = ""
+    position: int = 0
+    offset: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A request to another region, or to a node of this one."""
+
+    action: Action
+    region: str
+    """The region that the request comes from."""
+    rows: Sequence[Row] = ()
+    entries: Sequence[Change] = ()
+    """The entries of some of the rows, by key. Their times are those of the local clock."""
+    clocks: Mapping[int, int] = field(default_factory=dict)
+    """By process of the receiving cluster: a time on its clock before the rows were read."""
+    cursor: Cursor = field(default_factory=Cursor)
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    refused: Sequence[int] = ()
+    """Positions in `Request.rows`."""
+    clocks: Mapping[int, int] = field(default_factory=dict)
+    """The `Clock.now_ms` of each process that took part."""
+    entries: Sequence[Change] = ()
+    cursor: Cursor | None = None
+    """Where the next PULL continues; None at the end."""
+
+
+class RegionTransport(Protocol):
+    """The links to the other regions."""
+
+    async def call(self, region: str, request: Request, *, timeout_ms: int) -> Response:
+        """Calls `Regions.handle` on any node of the region. Raises PeerUnreachable, and nothing else."""
+        ...
+
+
+@dataclass(slots=True)
+class PeerStatus:
+    """One node's view of another region. The fields from `sent` on are counters."""
+
+    region: str
+    error: str = ""
+    """Why the last request failed; empty if it succeeded."""
+    rows: int = 0
+    """Number of changes that the region has not acknowledged."""
+    queued_bytes: int = 0
+    lag_ms: int = 0
+    """Age of the oldest of these changes."""
+    has_gap: bool = False
+    """Whether changes for the region were lost, and it has yet to compare its entries."""
+    is_comparing: bool = False
+    is_warming: bool = False
+    sent: int = 0
+    received: int = 0
+    deferred: int = 0
+    """Rows that had to be sent again, mostly because they crossed another change."""
+    gaps: int = 0
+    dropped: int = 0
+    """Entries that comparisons have removed here."""
+    warmed: int = 0
+    mismatched: int = 0
+    """Received rows that show that a namespace has another mode in that region."""

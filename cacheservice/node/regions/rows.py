@@ -1,0 +1,77 @@
+"""Rows: what a region has to tell its peers. A row names a change, but contains no value."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mypy_extensions import mypyc_attr
+
+VALUE: Final = 0
+"""Kind of row: a key of a `copy` namespace was written or loaded."""
+REMOVAL: Final = 1
+"""Kind of row: a key was deleted, or written in an `invalidate` namespace."""
+TAG: Final = 2
+"""Kind of row: a tag was invalidated. Rows of this and the following kinds are held by all nodes."""
+PREFIX: Final = 3
+"""Kind of row: a prefix was invalidated."""
+GAP: Final = 4
+"""Kind of row: rows for the named region were lost."""
+WARMING: Final = 5
+"""Kind of row: entries are to be pulled from the named region. It never leaves its cluster."""
+
+
+@mypyc_attr(acyclic=True)
+class Row:
+    """One change. It is never modified. `version`, `serial` and `known` have a meaning only in a cluster."""
+
+    __slots__ = ("kind", "known", "name", "path", "serial", "stamp", "version", "written")
+
+    def __init__(
+        self,
+        kind: int,
+        name: str,
+        stamp: int,
+        written: int,
+        path: tuple[str, ...],
+        version: int = 0,
+        serial: int = 0,
+        known: tuple[str, ...] = (),
+    ) -> None:
+        self.kind = kind
+        self.name = name
+        """The key, tag, prefix or region."""
+        self.stamp = stamp
+        """The change's version in the region where it was made."""
+        self.written = written
+        """Equal to `stamp`, except for a load: the stamp of the last write that preceded it, or 0."""
+        self.path = path
+        """The regions that the change has passed, beginning with the one where it was made."""
+        self.version = version
+        """The version of the key's entry in this cluster."""
+        self.serial = serial
+        """The primary's latest version when it queued the row. Replicas trim their rows by it."""
+        self.known = known
+        """The regions that have acknowledged the row."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Row) and self._fields() == other._fields()
+
+    def __repr__(self) -> str:
+        return f"Row({self._fields()})"
+
+    def _fields(self) -> list[object]:
+        local: list[object] = [self.version, self.serial, self.known]
+        return [self.kind, self.name, self.stamp, self.written, self.path, *local]
+
+    def reissued(self, serial: int, known: tuple[str, ...]) -> Row:
+        return Row(self.kind, self.name, self.stamp, self.written, self.path, self.version, serial, known)
+
+    def is_same(self, other: Row) -> bool:
+        """Whether two rows of one kind and name stand for the same change."""
+        return self.stamp == other.stamp and self.path[0] == other.path[0]
+
+    def outranks(self, other: Row) -> bool:
+        """Orders concurrent values of a key, alike in all regions. A load loses against a write."""
+        if self.written != other.written:
+            return self.written > other.written
+        return self.stamp > other.stamp if self.stamp != other.stamp else self.path[0] > other.path[0]
