@@ -78,6 +78,7 @@ nav:
           - Collections: guides/collections.md
           - Pub/sub: guides/pubsub.md
           - Near cache: guides/near-cache.md
+          - Replica lag: guides/replica-lag.md
           - guides/social-feed.md
   - Operations:
       - Deploy:

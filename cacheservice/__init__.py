@@ -17,6 +17,7 @@ if TYPE_CHECKING:
         Tls,
         TopicGap,
         TopicMessage,
+        recently_changed,
     )
 
 __all__ = [
@@ -31,6 +32,7 @@ __all__ = [
     "Tls",
     "TopicGap",
     "TopicMessage",
+    "recently_changed",
 ]
 
 

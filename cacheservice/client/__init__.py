@@ -7,6 +7,7 @@ from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import ValueList
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
+from cacheservice.client.loading.load import recently_changed
 from cacheservice.client.locks import Lock
 from cacheservice.client.near_cache.store import NearCache
 from cacheservice.client.scan import Scan, SyncScan
@@ -64,4 +65,5 @@ __all__ = [
     "UnsortedSet",
     "ValueList",
     "Warmed",
+    "recently_changed",
 ]

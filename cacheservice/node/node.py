@@ -256,8 +256,12 @@ class Node:
         is_new_handoff = ownership.configuration.handoff != before.handoff
         if is_new_handoff and self.replicator.hints.has_gap:
             self.replicator.hints.clear()
+        self.shard.settling.term_began(
+            ownership.holder_test(), has_gap=before.may_be_split or not is_unbroken
+        )
         self.shard.leases.term_began(
-            lambda key: (is_unbroken and ownership.is_holder(key)) or ownership.has_missed_no_write(key)
+            ownership.first_version,
+            lambda key: (is_unbroken and ownership.is_holder(key)) or ownership.has_missed_no_write(key),
         )
         self.listing.term_ended(before)
         if self.node_id in before.members and not is_unbroken:

@@ -29,6 +29,8 @@ class Lease:
 
     token: bytes
     lease_ms: int
+    recently_changed: bool = False
+    """Whether the key is in a settle window; see shard/settling.py."""
 
 
 @dataclass(frozen=True, slots=True)

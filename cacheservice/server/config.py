@@ -136,6 +136,9 @@ class LoadSettings(BaseModel):
     redis_load_wait_seconds: Annotated[float, Field(ge=0, le=60, allow_inf_nan=False)] = 0
     """Stampede protection for Redis clients: how long a GET that misses waits for the SET of the caller that
     missed first. 0.5 suits most programs; 0 disables this."""
+    settle_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 0
+    """The longest lag of the database replicas that values are loaded from. A value that is loaded within
+    this time after a deletion or invalidation is cached only until this time ends; 0 disables this."""
 
     @model_validator(mode="before")
     @classmethod
@@ -455,6 +458,7 @@ class Settings(LoadSettings, BaseSettings):
         if any(not name or ":" in name for name in self.namespaces):
             raise ValueError("the names of namespaces must not be empty or contain ':'")
         _check_strict(self)
+        _check_settling(self)
         _check_journal(self)
         _check_transport(self)
         _check_regions(self)
@@ -574,6 +578,15 @@ def _check_plaintext(settings: Settings) -> None:
         rule = "tls_cert, tls_key and tls_ca must be given together"
         missing = [name for name in ("tls_cert", "tls_key", "tls_ca") if name not in given]
         raise ValueError(f"{' and '.join(given)} without {' and '.join(missing)}: {rule}")
+
+
+def _check_settling(settings: Settings) -> None:
+    for name in settings.strict_namespaces:
+        if settings.namespaces.get(name, settings).settle_seconds:
+            where = f"namespaces.{name}." if name else ""
+            raise ValueError(
+                f"{where}settle_seconds must be 0 with strict consistency: it ends entries early"
+            )
 
 
 def _check_strict(settings: Settings) -> None:

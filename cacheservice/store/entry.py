@@ -36,7 +36,8 @@ _HAS_OPTIONS: Final = 1
 _IS_ABSENT: Final = 2
 _IS_COLLECTION: Final = 4
 _IS_COMPRESSED: Final = 8
-_FLAG_BYTES: Final = [bytes((flags,)) for flags in range(16)]
+_IS_PROVISIONAL: Final = 16
+_FLAG_BYTES: Final = [bytes((flags,)) for flags in range(32)]
 _VERSION_START: Final = 8
 _STALE_IF_ERROR_START: Final = _HEADER_SIZE + 8
 _LOAD_MS_START: Final = _HEADER_SIZE + 16
@@ -70,6 +71,7 @@ class Entry(Record):
         stale_if_error_ms: int = 0,
         absent: bool = False,
         collection: bool = False,
+        provisional: bool = False,
     ) -> None:
         self.value = value
         self.version = version
@@ -89,6 +91,8 @@ class Entry(Record):
         """Whether the entry records that the value does not exist (negative caching)."""
         self.collection = collection
         """Whether the value is a collection, encoded as node/collections describes."""
+        self.provisional = provisional
+        """Whether the value may come from a lagging origin, so that nothing may extend its life."""
 
     @property
     def is_plain(self) -> bool:
@@ -100,6 +104,7 @@ class Entry(Record):
             or self.stale_if_error_ms
             or self.absent
             or self.collection
+            or self.provisional
         )
 
     @property
@@ -109,6 +114,17 @@ class Entry(Record):
 
     def is_fresh(self, now: int) -> bool:
         return not self.expires or now < self.expires
+
+    def make_provisional(self, end: int) -> None:
+        """Lets the entry die at `end` at the latest, without stale periods."""
+        self.provisional, self.expires = True, min(self.expires or end, end)
+        self.stale_ms = self.stale_if_error_ms = 0
+
+    def derived_from(self, source: Entry) -> Entry:
+        """Keeps this entry from outliving a provisional one whose contents it takes over. Returns it."""
+        if source.provisional:
+            self.make_provisional(source.expires)
+        return self
 
 
 class Freshness(IntEnum):
@@ -127,6 +143,7 @@ def pack(entry: Entry) -> Packed:
         return pack_plain(entry.value, entry.version, entry.created, expires)
     tag_bytes = "\0".join(entry.tags).encode() if entry.tags else b""
     flags = _HAS_OPTIONS | _IS_ABSENT * entry.absent | _IS_COLLECTION * entry.collection
+    flags |= _IS_PROVISIONAL * entry.provisional
     header = _header(expires + entry.kept_ms if expires else 0, entry.version, entry.created, flags)
     write_i64_be(header, _signed(entry.stale_ms))
     write_i64_be(header, _signed(entry.stale_if_error_ms))
@@ -188,6 +205,7 @@ def unpack(packed: Packed) -> Entry:
         stale_if_error_ms,
         flags & _IS_ABSENT > 0,
         flags & _IS_COLLECTION > 0,
+        flags & _IS_PROVISIONAL > 0,
     )
 
 
@@ -232,6 +250,11 @@ def value_size(packed: bytes) -> int:
 def is_collection(packed: bytes) -> TypeGuard[Packed]:
     """Whether the entry's value is a collection. Collections are never compressed."""
     return packed[FLAGS] & _IS_COLLECTION > 0
+
+
+def is_provisional(packed: bytes) -> bool:
+    """Reads `Entry.provisional` without unpacking the rest."""
+    return packed[FLAGS] & _IS_PROVISIONAL > 0
 
 
 def split_value(packed: Packed) -> tuple[Packed, memoryview]:

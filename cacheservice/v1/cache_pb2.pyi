@@ -161,7 +161,9 @@ class _NotStoredReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NotSt
     NOT_STORED_REASON_CONDITION: _NotStoredReason.ValueType  # 1
     """if_absent, if_present or if_version does not hold."""
     NOT_STORED_REASON_LEASE_VOID: _NotStoredReason.ValueType  # 2
-    """The key was written, removed or invalidated after the lease had been given: the value may be older."""
+    """The key was written, removed or invalidated after the lease had been given: the value may be older.
+    Also if the lease was given within settle_seconds after a change, and that time has ended.
+    """
     NOT_STORED_REASON_LEASE_UNKNOWN: _NotStoredReason.ValueType  # 3
     """The node has not given this token for this key, or it has expired since."""
     NOT_STORED_REASON_NO_TTL: _NotStoredReason.ValueType  # 4
@@ -175,7 +177,9 @@ NOT_STORED_REASON_UNSPECIFIED: NotStoredReason.ValueType  # 0
 NOT_STORED_REASON_CONDITION: NotStoredReason.ValueType  # 1
 """if_absent, if_present or if_version does not hold."""
 NOT_STORED_REASON_LEASE_VOID: NotStoredReason.ValueType  # 2
-"""The key was written, removed or invalidated after the lease had been given: the value may be older."""
+"""The key was written, removed or invalidated after the lease had been given: the value may be older.
+Also if the lease was given within settle_seconds after a change, and that time has ended.
+"""
 NOT_STORED_REASON_LEASE_UNKNOWN: NotStoredReason.ValueType  # 3
 """The node has not given this token for this key, or it has expired since."""
 NOT_STORED_REASON_NO_TTL: NotStoredReason.ValueType  # 4
@@ -385,6 +389,7 @@ class GetResponse(_message.Message):
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
+    RECENTLY_CHANGED_FIELD_NUMBER: _builtins.int
     LOAD_FAILURE_FIELD_NUMBER: _builtins.int
     HOT_MS_FIELD_NUMBER: _builtins.int
     SERVED_BY_FIELD_NUMBER: _builtins.int
@@ -410,6 +415,10 @@ class GetResponse(_message.Message):
     lease_ms: _builtins.int
     """With a lease_token: milliseconds until another caller may be given the lease, unless RenewLeases is called.
     A Set that comes later still stores, if nobody wrote, removed or invalidated the key meanwhile.
+    """
+    recently_changed: _builtins.bool
+    """With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a
+    database replica may still have the old value. The loaded value is cached only until that time ends.
     """
     hot_ms: _builtins.int
     """Not 0: the key is hot. For this many milliseconds, the caller should spread its reads over all owners, or use a
@@ -446,6 +455,7 @@ class GetResponse(_message.Message):
         age_seconds: _builtins.float = ...,
         lease_token: _builtins.bytes = ...,
         lease_ms: _builtins.int = ...,
+        recently_changed: _builtins.bool = ...,
         load_failure: Global___LoadFailure | None = ...,
         hot_ms: _builtins.int = ...,
         served_by: _builtins.str = ...,
@@ -456,7 +466,7 @@ class GetResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["load_failure", b"load_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ttl_seconds", b"ttl_seconds", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ttl_seconds", b"ttl_seconds", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1788,22 +1798,26 @@ class LeaseAt(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
+    RECENTLY_CHANGED_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The key's position in the batch, from 0."""
     token: _builtins.bytes
     """As lease_token of GetResponse."""
     lease_ms: _builtins.int
     """As lease_ms of GetResponse."""
+    recently_changed: _builtins.bool
+    """As recently_changed of GetResponse."""
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         token: _builtins.bytes = ...,
         lease_ms: _builtins.int = ...,
+        recently_changed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "lease_ms", b"lease_ms", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "lease_ms", b"lease_ms", "recently_changed", b"recently_changed", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

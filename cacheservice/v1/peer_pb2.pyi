@@ -754,6 +754,7 @@ class ReplicaEntry(_message.Message):
     COLLECTION_FIELD_NUMBER: _builtins.int
     IS_ABSENCE_FIELD_NUMBER: _builtins.int
     IS_CHECK_FIELD_NUMBER: _builtins.int
+    PROVISIONAL_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     version: _builtins.int
@@ -784,6 +785,8 @@ class ReplicaEntry(_message.Message):
     """With `removed`: the primary has no entry, for instance after its expiry. The receiver drops any older one."""
     is_check: _builtins.bool
     """With `removed`: nothing changes. The receiver only reports the version of its entry."""
+    provisional: _builtins.bool
+    """True: the value was loaded within a settle window, and nothing may extend its time to live."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""
@@ -812,10 +815,11 @@ class ReplicaEntry(_message.Message):
         collection: Global___CollectionCopy | None = ...,
         is_absence: _builtins.bool = ...,
         is_check: _builtins.bool = ...,
+        provisional: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "is_absence", b"is_absence", "is_check", b"is_check", "key", b"key", "load_ms", b"load_ms", "removed", b"removed", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "is_absence", b"is_absence", "is_check", b"is_check", "key", b"key", "load_ms", b"load_ms", "provisional", b"provisional", "removed", b"removed", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -33,6 +33,8 @@ class Adapter:
 
     def __init__(self, language: str, process: Process) -> None:
         self.language = language
+        self.recently_changed = False
+        """What the latest loader was told."""
         self.loads: asyncio.Queue[int] = asyncio.Queue()
         """The ids of the requests whose loaders have been called."""
         self._process = process
@@ -78,6 +80,7 @@ class Adapter:
         async for line in self._process.stdout:
             response = json.loads(line)
             if response.get("event") == "load":
+                self.recently_changed = response["recently_changed"]
                 self.loads.put_nowait(response["id"])
             elif response.get("error"):
                 self._fail(response["id"], f"{response['error']}: {response.get('message', '')}")

@@ -10,7 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from cacheservice import Client, JsonCodec, Tls
+from cacheservice import Client, JsonCodec, Tls, recently_changed
 from cacheservice.client.locks import Lock
 from cacheservice.errors import CacheServiceError
 from clients.conformance.adapter import MAX_LINE_BYTES
@@ -70,7 +70,7 @@ class Operations:
 
         async def load(_key: str) -> Any:
             loaded = self._loads[call] = asyncio.Future()
-            _write(id=call, event="load")
+            _write(id=call, event="load", recently_changed=recently_changed())
             value, error = await asyncio.shield(loaded)
             if error:
                 raise LoaderError(error)

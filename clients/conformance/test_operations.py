@@ -31,7 +31,7 @@ LEASE_MS = 6_000
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster() -> AsyncIterator[LocalCluster]:
-    namespaces = {"renewed": {"lease_seconds": LEASE_MS / 1_000}}
+    namespaces = {"renewed": {"lease_seconds": LEASE_MS / 1_000}, "settling": {"settle_seconds": 600}}
     async with LocalCluster(3, lease_seconds=3_600, retry_seconds=3_600, namespaces=namespaces) as cluster:
         yield cluster
 
@@ -214,6 +214,14 @@ async def test_an_undecodable_value_is_loaded_again(client: Adapter, raw: Client
     await client.finish_load(value=1)
     assert await call == 1
     await until_stored(raw, key, "HIT", b"1")
+
+
+async def test_a_loader_learns_of_a_recent_change(client: Adapter, key: str) -> None:
+    for name in (f"settling:{key}", key):
+        await client("delete", key=name)
+        call = client("get_or_load", key=name)
+        await client.finish_load(value=1)
+        assert (await call, client.recently_changed) == (1, name != key)
 
 
 async def test_300_callers_share_a_load_that_outlasts_its_lease(clients: list[Adapter], raw: Client) -> None:

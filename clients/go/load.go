@@ -31,6 +31,12 @@ const (
 // has the caller's values, and ends after Config.LoadTimeout or when the client is closed. A panic becomes an error.
 type Loader[T any] func(ctx context.Context) (T, error)
 
+// RecentlyChanged tells a [Loader], from its context, whether its key may have been deleted or invalidated within the
+// namespace's settle_seconds. A database replica may then still have the old value. It is false during an outage.
+func RecentlyChanged(ctx context.Context) bool { return ctx.Value(recentlyChanged{}) != nil }
+
+type recentlyChanged struct{}
+
 // GetOrLoad returns the key's value, and loads and stores it if it is missing or undecodable. One caller in all
 // processes loads, under a lease that it renews, and the others wait (Nishtala et al., "Scaling Memcache at Facebook",
 // NSDI 2013). A value that is [Stale] or about to expire is returned at once, and refreshed in the background. If the
@@ -173,7 +179,7 @@ func (l load) get(ctx context.Context) ([]byte, error) {
 				return result.data, result.err
 			}
 			if lease != nil {
-				f = l.fly(ctx, true, func(ctx context.Context) outcome { return l.underLease(ctx, lease.Token, lease.LeaseMs) })
+				f = l.fly(ctx, true, func(ctx context.Context) outcome { return l.underLease(ctx, lease) })
 			} else {
 				f = l.fly(ctx, false, l.waitForOthers)
 			}
@@ -205,7 +211,7 @@ func (l load) refresh(ctx context.Context, lease *pb.LeaseAt) {
 	case l.refreshes <- struct{}{}:
 		l.fly(ctx, true, func(ctx context.Context) outcome {
 			defer func() { <-l.refreshes }()
-			return l.underLease(ctx, lease.Token, lease.LeaseMs)
+			return l.underLease(ctx, lease)
 		})
 	default:
 		go l.cluster.release(l.cluster.life, l.key, lease.Token, "")
@@ -261,7 +267,7 @@ func (l load) waitForOthers(ctx context.Context) outcome {
 			}
 			return outcomeOf(found.Outcome, found.Value, asked)
 		case len(found.LeaseToken) > 0:
-			return l.underLease(ctx, found.LeaseToken, found.LeaseMs)
+			return l.underLease(ctx, &pb.LeaseAt{Token: found.LeaseToken, LeaseMs: found.LeaseMs, RecentlyChanged: found.RecentlyChanged})
 		case failure != nil && !failure.MayWait:
 			metadata := map[string]string{"retry_after_ms": strconv.Itoa(int(failure.RetryAfterMs))}
 			return outcome{err: &Error{codes.Aborted, "LOAD_FAILED", "another caller's load failed: " + failure.Error, metadata}}
@@ -289,10 +295,14 @@ func (l load) askForLease(ctx context.Context) (found *pb.GetResponse, err error
 }
 
 // underLease loads the value, and stores it or releases the lease.
-func (l load) underLease(ctx context.Context, token []byte, leaseMs uint32) outcome {
+func (l load) underLease(ctx context.Context, lease *pb.LeaseAt) outcome {
+	token := lease.Token
+	if lease.RecentlyChanged {
+		ctx = context.WithValue(ctx, recentlyChanged{}, true)
+	}
 	renewals, stop := context.WithCancel(ctx)
 	defer stop()
-	go l.renew(renewals, token, time.Duration(max(leaseMs, 3))*time.Millisecond/3)
+	go l.renew(renewals, token, time.Duration(max(lease.LeaseMs, 3))*time.Millisecond/3)
 	began := time.Now()
 	data, err := l.callLoader(ctx)
 	loaded, cleanup := time.Now(), context.WithoutCancel(ctx)

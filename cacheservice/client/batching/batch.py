@@ -468,6 +468,8 @@ class LeasedRead(NamedTuple):
     """The copy for the near cache, if one was requested."""
     lease_ms: int = 0
     """How long the lease lasts unless it is renewed."""
+    recently_changed: bool = False
+    """Whether the lease was granted within the key's settle window."""
 
     @property
     def is_pending(self) -> bool:
@@ -479,7 +481,15 @@ class LeasedRead(NamedTuple):
         failure = response.load_failure if response.HasField("load_failure") else None
         value = None if response.outcome in NO_VALUE else response.value
         is_servable = response.outcome != pb.GET_OUTCOME_MISS
-        return cls(value, is_servable, response.lease_token, failure, lease_ms=response.lease_ms)
+        return cls(
+            value,
+            is_servable,
+            response.lease_token,
+            failure,
+            None,
+            response.lease_ms,
+            response.recently_changed,
+        )
 
 
 class LeasedSharedRows(SharedRows):
@@ -546,12 +556,14 @@ class LeasedReadBatch(ReadBatch):
         found: list[Any] = [
             _new_tuple(
                 LeasedRead,
-                (None if outcome in NO_VALUE else values[row], outcome != _MISS, b"", None, None, 0),
+                (None if outcome in NO_VALUE else values[row], outcome != _MISS, b"", None, None, 0, False),
             )
             for row, outcome in enumerate(outcomes)
         ]
         for lease in columns.leases[:]:
-            found[lease.index] = found[lease.index]._replace(token=lease.token, lease_ms=lease.lease_ms)
+            found[lease.index] = found[lease.index]._replace(
+                token=lease.token, lease_ms=lease.lease_ms, recently_changed=lease.recently_changed
+            )
         for at in columns.load_failures[:]:
             found[at.index] = found[at.index]._replace(failure=at.failure)
         return found

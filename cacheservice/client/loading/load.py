@@ -61,6 +61,7 @@ class Load:
     lost: OnLost
     """Called, in any thread, if this object is garbage collected before the load ended."""
     lease_seconds: float = 0
+    recently_changed: bool = False
     began: float = field(default_factory=time.perf_counter)
     renewed: float = field(default_factory=time.monotonic)
     awaits: list[str] = field(default_factory=list)
@@ -124,6 +125,16 @@ def running_loads(loads: Iterable[Load]) -> Iterator[None]:
 def enclosing_loads() -> list[Load]:
     """Returns the loads, of any client, whose loaders this code runs in."""
     return [load for reference in ENCLOSING.get() if (load := reference()) is not None]
+
+
+def recently_changed(key: str | None = None) -> bool:
+    """Tells a loader or cached function whether a database replica may still have the old value.
+
+    True if a key that is being loaded may have been deleted or invalidated within its namespace's
+    `settle_seconds`. A loader of many keys may ask about a single `key`. False outside a loader, and while
+    the cache is unreachable.
+    """
+    return any(load.recently_changed and key in (None, load.key) for load in enclosing_loads())
 
 
 def retry_delay(found: LeasedRead) -> float:

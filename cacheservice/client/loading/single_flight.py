@@ -371,7 +371,9 @@ class SingleFlight:
             load = Load(key, b"", None, done, self._lost)
         else:
             current = found if found.is_servable else None
-            load = Load(key, found.token, current, done, self._lost, found.lease_ms / 1_000)
+            load = Load(
+                key, found.token, current, done, self._lost, found.lease_ms / 1_000, found.recently_changed
+            )
             self._start_renewing()
         self.in_flight[key] = load
         if wait := self._waits.get(key):

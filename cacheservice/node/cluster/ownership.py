@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from cacheservice.clock import Clock
@@ -223,6 +223,16 @@ class Ownership:
     def is_holder(self, key: str) -> bool:
         """Whether this node receives all writes of the key in this term."""
         return self.is_primary(key) or self._node_id in self.holders(key).replicas
+
+    def holder_test(self) -> Callable[[str], bool]:
+        """Returns an `is_holder` that keeps answering for this term after it has ended."""
+        layouts = self._layouts
+
+        def is_holder(key: str) -> bool:
+            holders = layouts[self._namespaces.of(key).guarantee].holders(key)
+            return self._node_id == holders.primary or self._node_id in holders.replicas
+
+        return is_holder
 
     def has_missed_no_write(self, key: str) -> bool:
         """Whether this node is in sync for the key or, while it is excluded, no other node serves the key."""

@@ -200,8 +200,13 @@ class Invalidations:
         return asyncio.shield(sweep)
 
     async def _sweep(self, fence: Fence) -> int:
+        def on_removed(key: str) -> bool:
+            if fence.kind is FenceKind.TAG:  # A request for a lease names no tags.
+                self._shard.settling.changed(key)
+            return self._ownership.is_primary(key)
+
         try:
-            return await self._sweeps.remove(fence, self._ownership.is_primary)
+            return await self._sweeps.remove(fence, on_removed)
         finally:
             self._shard.changes.invalidated(fence)
 

@@ -203,7 +203,11 @@ class Reconciliation:
             guarantee = shard.namespaces.of(key).guarantee
             if theirs is None or guarantee is Guarantee.STRICT:
                 continue
-            if ours is not None and (ours.version == theirs.version or _valid_at(ours) >= _valid_at(theirs)):
+            # Either side may have loaded from a lagging origin, unaware of the other's settle window.
+            lag_ms = 0 if adds else shard.namespaces.of(key).settle_ms
+            if ours is not None and (
+                ours.version == theirs.version or (not lag_ms and _valid_at(ours) >= _valid_at(theirs))
+            ):
                 continue
             is_durable = guarantee is Guarantee.DURABLE
             if adds:
@@ -223,7 +227,7 @@ class Reconciliation:
             now, written = self._clock.now_ms(), offer.version
             if guarantee is Guarantee.VOLATILE:  # The other side's clock may be ahead of this side's fences.
                 written = min(written, (self._clock.wall_ms() - now + _valid_at(theirs)) << LOGICAL_BITS)
-            is_deleted = theirs.absent or shard.fences.above(key, theirs.tags) >= written
+            is_deleted = lag_ms > 0 or theirs.absent or shard.fences.above(key, theirs.tags) >= written
             theirs.version = version = shard.next_version()
             try:
                 stored = None if is_deleted else shard.put(key, version, pack(theirs))

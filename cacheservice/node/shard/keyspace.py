@@ -53,6 +53,8 @@ class Keyspace:
         self.max_value_bytes = shard.max_value_bytes
         self.max_bytes = shard.max_response_bytes
         """Maximum size of the transaction's response and writes together."""
+        self.invalidations = shard.settling.invalidations
+        """Changes when the settle window of a tag or prefix opens."""
         self.staged: dict[str, Item] = {}
         self._staged_bytes = 0
         self._undo: dict[str, Item | None] = {}
@@ -99,6 +101,9 @@ class Keyspace:
         else:
             times = self._shard.expiry_times(key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
             head.expires, head.stale_ms, head.stale_if_error_ms = times
+        may_be_lock = ttl_ms and exact and not head.load_ms
+        if not may_be_lock:
+            self._shard.limit_to_window(key, head)
         self._stage(key, Item("value", head, value))
 
     def update(self, key: str, value: bytes) -> None:
@@ -127,7 +132,7 @@ class Keyspace:
         old = item.head
         expires = self._exact_expiry(key, ttl_ms)
         head = Entry(b"", 0, old.created, expires, 0, old.load_ms, old.tags, collection=old.collection)
-        self._stage(key, Item(item.kind, head, item.data, item.start, item.parts))
+        self._stage(key, Item(item.kind, head.derived_from(old), item.data, item.start, item.parts))
 
     def collection(self, key: str) -> StoredCollection:
         """Opens a collection, which is empty if the key is missing. Raises WrongKind for a plain value."""
@@ -156,13 +161,16 @@ class Keyspace:
             return None
         head = item.head
         value = item.data[start_of(item.data, item.start) if head.collection else item.start :]
-        return Entry(value, 0, self.now, head.expires, tags=head.tags, collection=head.collection)
+        return Entry(
+            value, 0, self.now, head.expires, tags=head.tags, collection=head.collection
+        ).derived_from(head)
 
     def restore(self, key: str, entry: Entry) -> None:
         """Replaces the key's entry by one from `dump`. The time to live is as in `expire`."""
         self.check_value_size(len(entry.value))
         expires = self._exact_expiry(key, entry.expires - self.now if entry.expires else 0)
         head = Entry(b"", 0, self.now, expires, tags=entry.tags, collection=entry.collection)
+        self._shard.limit_to_window(key, head.derived_from(entry))
         if entry.collection:
             check_size(len(entry.value), self._shard.max_collection_bytes)
             data = NO_IDS + entry.value
@@ -241,7 +249,11 @@ class Keyspace:
         item = self.item(key)
         expires = item.head.expires if item.kind else self._shard.expiry_times(key, 0, 0, self.now)[0]
         tags = item.head.tags if item.kind else ()
-        return Entry(b"", 0, self.now, expires, tags=tags, collection=collection)
+        head = Entry(b"", 0, self.now, expires, tags=tags, collection=collection)
+        if item.kind:
+            return head.derived_from(item.head)
+        self._shard.limit_to_window(key, head)
+        return head
 
     def _exact_expiry(self, key: str, ttl_ms: int) -> int:
         ttl_ms = self._shard.namespaces.of(key).ttl_ms(min(ttl_ms, _MAX_TTL_MS), 0.0)

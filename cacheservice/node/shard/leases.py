@@ -20,6 +20,7 @@ from cacheservice.namespace import namespace_of
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import Lease, LeaseState, LoadFailure
 from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.settling import LONG_AGO
 from cacheservice.ring import Ring
 
 MAX_LEASE_BYTES = 32 << 20
@@ -27,9 +28,9 @@ MAX_LEASE_BYTES = 32 << 20
 longer store anything."""
 MAX_FAILURE_BYTES = 4 << 20
 """Memory limit in bytes for each of the tables of failed loads, rate-limited loads and ended leases."""
-LEASE_BYTES = 450
+LEASE_BYTES = 540
 """Approximate size of a lease, a failed load or a delayed load, without key and error."""
-TOKEN_BYTES = 80
+TOKEN_BYTES = 120
 """Approximate size of an expired token."""
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
 FIRST_PAUSE_MS = 250
@@ -73,6 +74,8 @@ class LeaseStats:
 class _ActiveLease:
     token: bytes
     until: int
+    began: tuple[int, ...]
+    """For `token` and each of `earlier`, a time before its holder began to load."""
     earlier: tuple[bytes, ...] = ()
     """Expired tokens of the same key, the latest first.
 
@@ -88,6 +91,10 @@ class _ActiveLease:
     def since(self) -> int:
         """The version at which the oldest valid lease token was granted. The key is unchanged since."""
         return version_in(self.earlier[-1] if self.earlier else self.token)
+
+    def began_with(self, token: bytes, default: int) -> int:
+        tokens = [self.token, *self.earlier]
+        return self.began[tokens.index(token)] if token in tokens else default
 
 
 @dataclass(slots=True)
@@ -118,6 +125,8 @@ class Leases:
         """Keys whose load is delayed by the rate limit, so that each is counted once."""
         self._ended: BudgetedTable[str, int] = BudgetedTable(budgets, "ended leases", MAX_FAILURE_BYTES)
         """On a replica, the version of each key's last ended lease, which a late renewal must not revive."""
+        self._witnessed_above = 0
+        """A lease above this version reaches this node before its holder learns of it."""
 
     @property
     def held(self) -> int:
@@ -142,14 +151,16 @@ class Leases:
         if limit is not None and (wait_ms := limit.wait_ms(now)):
             return self._delay(key, wait_ms)
         earlier: tuple[bytes, ...] = ()
+        began: tuple[int, ...] = (now,)
         if held is not None:
             # The lease has expired, so the next caller does not wait for its dead or slow holder.
             earlier = (held.token, *held.earlier)[:MAX_EARLIER_TOKENS]
+            began = (now, *held.began[:MAX_EARLIER_TOKENS])
             self._end(key)
             self.stats.failed += 1
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
         token = next_version().to_bytes(_TOKEN_VERSION_BYTES) + random.to_bytes(_TOKEN_RANDOM_BITS // 8)
-        self._put(key, _ActiveLease(token, now + lease_ms, earlier))
+        self._put(key, _ActiveLease(token, now + lease_ms, began, earlier))
         self._delayed.remove(key)
         self.stats.granted += 1
         return Lease(token, lease_ms)
@@ -163,6 +174,13 @@ class Leases:
         held = self._held.get(key)
         left_ms = 0 if held is None else held.until - self._clock.now_ms()
         return max(1, lease_ms - left_ms) if left_ms > 0 else 0
+
+    def began(self, key: str, token: bytes, default: int) -> int:
+        """Returns a time before the token's load began; without a token, before any load of the key did."""
+        held = self._held.get(key)
+        if held is None:
+            return default
+        return held.began_with(token, default) if token else min(held.began)
 
     def is_held_with(self, key: str, token: bytes) -> bool:
         """Whether a value loaded with this token may be stored: the key was not written or removed since."""
@@ -225,7 +243,10 @@ class Leases:
         held = self._held.get(key)
         if state is not None and state.tokens:
             token, until = state.tokens[0], self._clock.now_ms() + state.left_ms
-            copy = _ActiveLease(token, until, state.tokens[1:], held.ended if held else None, state.version)
+            began = tuple([self.began(key, each, self._first_seen(each)) for each in state.tokens])
+            copy = _ActiveLease(
+                token, until, began, state.tokens[1:], held.ended if held else None, state.version
+            )
             is_newer = held is None or held.copied_at < state.version
             if is_newer and copy.since > max(version, self._ended.rows.get(key, 0)):
                 self._put(key, copy)
@@ -234,8 +255,12 @@ class Leases:
             self._ended.put(key, version_in(held.token), key, LEASE_BYTES + text_bytes(key))
             self._ended.trim()
 
-    def term_began(self, is_kept: Callable[[str], bool]) -> None:
+    def _first_seen(self, token: bytes) -> int:
+        return self._clock.now_ms() if version_in(token) > self._witnessed_above else LONG_AGO
+
+    def term_began(self, first_version: int, is_kept: Callable[[str], bool]) -> None:
         """Keeps only the leases of the keys whose writes this node has received, and still receives."""
+        self._witnessed_above = max(self._witnessed_above, first_version)
         for key in list(self._ended.rows):
             self._ended.remove(key)  # The new primary may not have heard of the end, and its state counts.
         for key in [key for key in self._held if not is_kept(key)]:
@@ -281,7 +306,9 @@ class Leases:
         self._table.put(key, held, key, LEASE_BYTES + text_bytes(key) + TOKEN_BYTES * len(held.earlier))
         self.may_exist = True
         while self._table.is_overdrawn():
-            self._end(self._table.victim())
+            victim = self._table.victim()
+            self._witnessed_above = max(self._witnessed_above, version_in(self._held[victim].token))
+            self._end(victim)
 
     def _delay(self, key: str, wait_ms: int) -> LoadFailure:
         if key not in self._delayed.rows:

@@ -66,6 +66,8 @@ class NamespacePolicy:
     """Maximum number of values that callers may begin to load in a second, on all nodes together."""
     load_wait_ms: int = 0
     """Time for which a caller that knows nothing of leases waits for another caller's load."""
+    settle_ms: int = 0
+    """Time after a deletion or invalidation in which a load may still return the old value."""
     journal: JournalMode = JournalMode.NONE
     is_compressed: bool = False
     """Whether values are compressed with a dictionary if that saves enough."""

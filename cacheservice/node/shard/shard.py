@@ -79,6 +79,7 @@ from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES, ROW_BYTES, is_pop, overflowing_positions
+from cacheservice.node.shard.settling import Settling
 from cacheservice.node.shard.stats.hot_keys import HOT_MS, HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters
@@ -98,6 +99,7 @@ from cacheservice.store import (
     is_collection,
     is_fresh_for_loads,
     is_plain,
+    is_provisional,
     load_ms_of,
     pack,
     plain_values,
@@ -148,6 +150,7 @@ class Shard:
         self.fences = Fences(clock, self.budgets)
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
+        self.settling = Settling(clock, namespaces)
         self.completions = Completions(clock.now_ms(), self.budgets)
         self.unconfirmed = Unconfirmed(node_id, self.stored_bytes)
         self.changes = ChangeFeed()
@@ -346,7 +349,10 @@ class Shard:
         self._traffic.changed([row[0] for row in rows], WRITE, now)
         for row, (key, value, ttl_ms, stale_ms) in enumerate(rows):
             version = versions[row]
-            packed = pack(self._entry(key, value, version, now, ttl_ms, stale_ms))
+            entry = self._entry(key, value, version, now, ttl_ms, stale_ms)
+            if self.settling.is_on:
+                self.limit_to_window(key, entry)
+            packed = pack(entry)
             try:
                 self.check_write(key, packed)
                 stored = self.put(key, version, packed, False)
@@ -471,8 +477,13 @@ class Shard:
             load_ms, ttl_ms = load_ms_of(packed), ttl_of(packed, now)
             if not (load_ms and ttl_ms and self.leases.is_due_early(ttl_ms, load_ms, policy.early_refresh)):
                 return None
+        is_unsettled = self.settling.window_end(key, (), now) is not None
+        if is_early and is_unsettled:
+            return None  # The new entry would not outlive the window.
         limit = self.load_limits.of(key) if wanted == TO_LOAD else None
         lease = self.leases.take(key, self._versions.next, policy.lease_ms, limit)
+        if is_unsettled and isinstance(lease, Lease):
+            return Lease(lease.token, lease.lease_ms, recently_changed=True)
         if is_early:
             self.leases.stats.early += isinstance(lease, Lease)
             return lease if isinstance(lease, Lease) else None
@@ -525,6 +536,8 @@ class Shard:
             self._check_exact_ttl(key, operation.ttl_ms, "ttl_seconds", "above 0 and")
             entry.expires = now + operation.ttl_ms
             entry.stale_ms = entry.stale_if_error_ms = 0
+        if self.settling.is_on and (operation.lease_token or not operation.exact_ttl):
+            self.limit_to_window(key, entry, operation.lease_token)
         value = operation.value
         if operation.collection:
             entry.collection, value = True, NO_IDS + bytes(value)
@@ -576,6 +589,8 @@ class Shard:
         if entry is None or entry.absent or not entry.is_fresh(now):
             return TouchResult(False), None
         expires, _, _ = self.expiry_times(operation.key, operation.ttl_ms, 0, now)
+        if entry.provisional:
+            expires = min(expires or entry.expires, entry.expires)
         entry.version, entry.expires = self._versions.next(), expires
         if entry.collection:
             expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, self._clock.wall_ms())
@@ -623,6 +638,7 @@ class Shard:
             created=now,
             expires=current.expires if current and (current.expires or not ttl_ms) else expires,
             tags=tags,
+            provisional=current is not None and current.provisional,
         )
         return IncrementResult(total, entry.version), self._write(operation.key, entry)
 
@@ -648,6 +664,13 @@ class Shard:
         if not load_ms and self.leases.may_exist:
             load_ms = self.implicit_load_ms(key)
         return Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
+
+    def limit_to_window(self, key: str, entry: Entry, token: bytes = b"") -> None:
+        """Applies `Settling.limit` to a client's new entry. Even without a lease it may have been loaded."""
+        began = entry.created
+        if token or self.namespaces.of(key).load_wait_ms:
+            began = self.leases.began(key, token, began)
+        self.settling.limit(key, entry, began)
 
     def implicit_load_ms(self, key: str) -> int:
         """Returns the time since the key's lease was granted, in a namespace with `load_wait_ms`; else 0."""
@@ -772,6 +795,8 @@ class Shard:
                 self.tombstones.written(key, version)
                 self._outdate_on_disk(key)
             return version
+        if packed is None and self.settling.is_on and self.tombstones.version(key) < version:
+            self.settling.changed(key)  # Even if a later write has overtaken the deletion.
         if has_fences and self.fences.above(key, tags_of(packed) if packed else ()) >= version:
             if current is not None and version_of(current) < version:
                 # The entry here was overwritten before the newer one was invalidated.
@@ -940,6 +965,8 @@ class Shard:
         Entries that are already here must be removed by the caller.
         """
         is_new = self._versions.observe(fence.version) and self.fences.add(fence)
+        if is_new:
+            self.settling.invalidated(fence)
         if is_new and self.journal is not None:
             self.journal.fenced(fence)
         if is_new and self.intents is not None:
@@ -964,7 +991,11 @@ class Shard:
             self.version(key), self.fences.above(key, tags), self.fences.forgotten_for(key, tags)
         ):
             return NotStored.LEASE_VOID if lease_version else NotStored.LEASE_UNKNOWN
-        return None if self.leases.is_held_with(key, token) else NotStored.LEASE_UNKNOWN
+        if not self.leases.is_held_with(key, token):
+            return NotStored.LEASE_UNKNOWN
+        now = self._clock.now_ms()
+        end = self.settling.window_end(key, tags, self.leases.began(key, token, now))
+        return NotStored.LEASE_VOID if end is not None and end <= now else None
 
     def drop(self, key: str, version: int) -> bool:
         """Drops an entry that other nodes own, if it still has that version. Leaves no tombstone."""
@@ -1017,6 +1048,8 @@ class Shard:
         self.store.set(key, stored, cold)
         if key in self.unconfirmed.by_key:
             self.unconfirmed.stored(key, len(packed))
+        if self.settling.is_on:
+            self.settling.stored(key, packed)
         # The key has a value again, so its tombstone and a lease to load it are obsolete.
         if self.tombstones.may_exist:
             self.tombstones.forget(key)
@@ -1035,6 +1068,7 @@ class Shard:
         """Deletes the key's entry, if any, and records a tombstone with `version`."""
         self.store.delete(key)
         self.tombstones.add(key, version)
+        self.settling.changed(key)
         if self.journal is not None:
             self.journal.removed(key, version)
         if self.intents is not None:
@@ -1157,9 +1191,13 @@ class Collections:
         """Handles a write that changed nothing because there is no collection.
 
         A load in progress may have read the origin before the write, so the key gets a version above that of
-        the lease. Watchers are always notified: near caches may still hold an evicted collection.
+        the lease. So may a later load from a lagging origin. Watchers are always notified: near caches may
+        still hold an evicted collection.
         """
-        if not operation.lease_token and self._shard.leases.is_held(operation.key):
+        outdates_loads = self._shard.leases.is_held(operation.key) or self._shard.settling.covers(
+            operation.key
+        )
+        if outdates_loads and not operation.lease_token:
             ids = stored.ids_with(b"")
             return self._put(operation, stored, ids, now)[0] if ids else self._remove(operation.key)
         if self._shard.changes.listeners:
@@ -1209,7 +1247,12 @@ class Collections:
         else:
             expires = self._expires(operation.key, operation.ttl_ms, now)
         tags = tags_of(stored.packed) if stored.version else operation.tags
-        return Entry(b"", version, now, expires, tags=tags, collection=True)
+        entry = Entry(b"", version, now, expires, tags=tags, collection=True)
+        if not stored.version:
+            self._shard.limit_to_window(operation.key, entry, operation.lease_token)
+        elif is_provisional(stored.packed):
+            entry.make_provisional(_own_expiry(stored, now))
+        return entry
 
     def _unchanged_result(
         self, response: object, outcome: CollectionOutcome, stored: StoredCollection

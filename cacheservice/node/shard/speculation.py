@@ -79,6 +79,8 @@ class Speculation:
         self._valid_ms = min([self._valid_ms, *filter(None, map(self._keyspace.next_expiry_ms, keys))])
 
     def _is_valid(self, present: Keyspace) -> bool:
+        if present.invalidations != self._keyspace.invalidations:
+            return False
         elapsed = max(present.now - self._keyspace.now, present.wall_ms - self._keyspace.wall_ms)
         return elapsed < self._valid_ms and all(
             present.version(key) == version and present.item(key).data == item.data

@@ -168,7 +168,9 @@ def reads(result: Reads, *, is_whole: bool = True) -> pb.ExchangeResponse:
     if result.from_replica:
         columns.from_replica.extend(result.from_replica)
     for row, lease in result.leases.items():
-        columns.leases.add(index=row, token=lease.token, lease_ms=lease.lease_ms)
+        columns.leases.add(
+            index=row, token=lease.token, lease_ms=lease.lease_ms, recently_changed=lease.recently_changed
+        )
     for row, failure in result.load_failures.items():
         columns.load_failures.add(index=row, failure=encode.load_failure(failure))
     if result.hot:

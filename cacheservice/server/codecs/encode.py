@@ -89,6 +89,7 @@ def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = Tru
     if result.lease is not None:
         response.lease_token = result.lease.token
         response.lease_ms = result.lease.lease_ms
+        response.recently_changed = result.lease.recently_changed
     if result.load_failure is not None:
         response.load_failure.CopyFrom(load_failure(result.load_failure))
 

@@ -187,7 +187,7 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
         get.served_by,
         get.hops,
         get.from_replica,
-        Lease(get.lease_token, get.lease_ms) if get.lease_token else None,
+        Lease(get.lease_token, get.lease_ms, get.recently_changed) if get.lease_token else None,
         None if failure is None else LoadFailure(failure.error, failure.retry_after_ms, failure.may_wait),
         get.hot_ms,
         get.held_bytes,

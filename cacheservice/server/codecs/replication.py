@@ -231,6 +231,8 @@ def _fill_entry(message: peer_pb2.ReplicaEntry, change: Change, now: int) -> Non
         message.stale_if_error_ms = _remaining_ms(entry, entry.stale_if_error_ms, now)
     if entry.absent or entry.load_ms:
         message.absent, message.load_ms = entry.absent, entry.load_ms
+    if entry.provisional:
+        message.provisional = True
     if entry.created < now:
         message.age_ms = now - entry.created
     if entry.tags:
@@ -270,6 +272,7 @@ def _entry_from_proto(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
         tags=tuple(listed(replica.tags)),
         stale_if_error_ms=replica.stale_if_error_ms,
         absent=replica.absent,
+        provisional=replica.provisional,
         collection=is_collection,
     )
     change = Change.of(replica.key, entry)

@@ -322,6 +322,12 @@ class NodeMetrics:
             "Loads that had to wait because of max_loads_per_second.",
             leases.stats.delayed,
         )
+        series.counter(
+            "cacheservice.load.provisional",
+            "{load}",
+            "Values that were cached only until the end of settle_seconds.",
+            self._node.shard.settling.provisional,
+        )
         series.gauge(
             "cacheservice.load.waiting",
             "{caller}",

@@ -241,6 +241,7 @@ const (
 	// if_absent, if_present or if_version does not hold.
 	NotStoredReason_NOT_STORED_REASON_CONDITION NotStoredReason = 1
 	// The key was written, removed or invalidated after the lease had been given: the value may be older.
+	// Also if the lease was given within settle_seconds after a change, and that time has ended.
 	NotStoredReason_NOT_STORED_REASON_LEASE_VOID NotStoredReason = 2
 	// The node has not given this token for this key, or it has expired since.
 	NotStoredReason_NOT_STORED_REASON_LEASE_UNKNOWN NotStoredReason = 3
@@ -676,6 +677,9 @@ type GetResponse struct {
 	// With a lease_token: milliseconds until another caller may be given the lease, unless RenewLeases is called.
 	// A Set that comes later still stores, if nobody wrote, removed or invalidated the key meanwhile.
 	LeaseMs uint32 `protobuf:"varint,10,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	// With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a
+	// database replica may still have the old value. The loaded value is cached only until that time ends.
+	RecentlyChanged bool `protobuf:"varint,14,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
 	// Only for reads that requested the lease. Set during the retry delay after a failed load, and for callers that
 	// waited for that load. Also set when max_loads_per_second delays the load; on a MISS, the caller then waits as
 	// for another caller's load.
@@ -776,6 +780,13 @@ func (x *GetResponse) GetLeaseMs() uint32 {
 		return x.LeaseMs
 	}
 	return 0
+}
+
+func (x *GetResponse) GetRecentlyChanged() bool {
+	if x != nil {
+		return x.RecentlyChanged
+	}
+	return false
 }
 
 func (x *GetResponse) GetLoadFailure() *LoadFailure {
@@ -3535,9 +3546,11 @@ type LeaseAt struct {
 	// As lease_token of GetResponse.
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
 	// As lease_ms of GetResponse.
-	LeaseMs       uint32 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LeaseMs uint32 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	// As recently_changed of GetResponse.
+	RecentlyChanged bool `protobuf:"varint,4,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *LeaseAt) Reset() {
@@ -3589,6 +3602,13 @@ func (x *LeaseAt) GetLeaseMs() uint32 {
 		return x.LeaseMs
 	}
 	return 0
+}
+
+func (x *LeaseAt) GetRecentlyChanged() bool {
+	if x != nil {
+		return x.RecentlyChanged
+	}
+	return false
 }
 
 // The failed load of one key of a batch.
@@ -5226,7 +5246,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\rknown_version\x18\x03 \x01(\x04H\x01R\fknownVersion\x88\x01\x01\x12H\n" +
 	"\x0fread_preference\x18\x04 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreferenceB\b\n" +
 	"\x06_leaseB\x10\n" +
-	"\x0e_known_version\"\xdc\x03\n" +
+	"\x0e_known_version\"\x87\x04\n" +
 	"\vGetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -5238,7 +5258,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\vlease_token\x18\x06 \x01(\fR\n" +
 	"leaseToken\x12\x19\n" +
 	"\blease_ms\x18\n" +
-	" \x01(\rR\aleaseMs\x12?\n" +
+	" \x01(\rR\aleaseMs\x12)\n" +
+	"\x10recently_changed\x18\x0e \x01(\bR\x0frecentlyChanged\x12?\n" +
 	"\fload_failure\x18\v \x01(\v2\x1c.cacheservice.v1.LoadFailureR\vloadFailure\x12\x15\n" +
 	"\x06hot_ms\x18\f \x01(\rR\x05hotMs\x12\x1b\n" +
 	"\tserved_by\x18\a \x01(\tR\bservedBy\x12\x12\n" +
@@ -5464,11 +5485,12 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x02id\x18\x04 \x01(\x06R\x02id\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x05 \x01(\x04R\n" +
-	"generation\"P\n" +
+	"generation\"{\n" +
 	"\aLeaseAt\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\fR\x05token\x12\x19\n" +
-	"\blease_ms\x18\x03 \x01(\rR\aleaseMs\"]\n" +
+	"\blease_ms\x18\x03 \x01(\rR\aleaseMs\x12)\n" +
+	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\"]\n" +
 	"\rLoadFailureAt\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x126\n" +
 	"\afailure\x18\x02 \x01(\v2\x1c.cacheservice.v1.LoadFailureR\afailure\"J\n" +

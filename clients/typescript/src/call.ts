@@ -26,6 +26,7 @@ export interface LeasedRead {
 export interface Lease {
   token: Buffer;
   leaseMs: number;
+  recentlyChanged: boolean;
 }
 
 /** Starts one attempt of a unary rpc. `deadline` is by `Date.now()`. */

@@ -26,7 +26,19 @@ const MAX_ERROR_BYTES = 1024;
  * Loads a value from its origin; null or undefined means that there is none. Other callers may depend on the load,
  * so the signal is not the caller's: it aborts after `loadTimeoutMs`, or when the client closes.
  */
-export type Loader<T> = (signal: AbortSignal) => T | null | undefined | PromiseLike<T | null | undefined>;
+export type Loader<T> = (
+  signal: AbortSignal,
+  context: LoadContext,
+) => T | null | undefined | PromiseLike<T | null | undefined>;
+
+/** What the cache knows about the key that is being loaded. */
+export interface LoadContext {
+  /**
+   * Whether the key may have been deleted or invalidated within its namespace's `settle_seconds`. A database replica
+   * may then still have the old value. False while the cache is unreachable.
+   */
+  recentlyChanged: boolean;
+}
 
 /** The checked arguments of one call of `getOrLoad`. */
 export interface Job<T> {
@@ -162,8 +174,9 @@ export class Loads {
       const waitMs = Math.max(0, Math.min(MAX_POLL_MS, (rest[1].deadline - Date.now()) >> 1));
       stub.get(pb.GetRequest.create({ key, lease: { waitMs } }), ...rest);
     });
-    const { outcome, value, loadFailure: failure, leaseToken: token, leaseMs } = response;
-    return { ...leasedRead(outcome, value), failure, lease: token.length ? { token, leaseMs } : undefined };
+    const { outcome, value, loadFailure: failure, leaseToken: token, leaseMs, recentlyChanged } = response;
+    const lease = token.length ? { token, leaseMs, recentlyChanged } : undefined;
+    return { ...leasedRead(outcome, value), failure, lease };
   }
 
   async #removeUndecodable({ key, values, scope }: Job<unknown>): Promise<void> {
@@ -203,21 +216,21 @@ export class Loads {
     const began = performance.now();
     let data;
     try {
-      data = await this.#callLoader(job);
+      data = await this.#callLoader(job, { recentlyChanged: lease?.recentlyChanged ?? false });
     } catch (error) {
       return this.#release(job, lease, error);
     }
     return { found: true, data, asOf: lease ? await this.#fill(job, lease, data, began) : began };
   }
 
-  async #callLoader<T>({ loader, values, loadTimeoutMs }: Job<T>): Promise<Buffer | undefined> {
+  async #callLoader<T>({ loader, values, loadTimeoutMs }: Job<T>, context: LoadContext): Promise<Buffer | undefined> {
     this.closed.throwIfAborted();
     const controller = new AbortController();
     const unsubscribe = onAbort(this.closed, () => controller.abort(this.closed.reason));
     const expire = () => controller.abort(new DeadlineExceededError(`the loader took over ${loadTimeoutMs} ms`));
     const timer = setTimeout(expire, loadTimeoutMs);
     try {
-      const value = await abortable(Promise.resolve(loader(controller.signal)), controller.signal);
+      const value = await abortable(Promise.resolve(loader(controller.signal, context)), controller.signal);
       if (value === undefined || value === null) return undefined;
       const data = values.encode(value);
       if (values.decode(data) === undefined) throw invalid("value", "decodable by the codec", "an undecodable one");

@@ -15,8 +15,8 @@ function write(message: Message): void {
   process.stdout.write(`${JSON.stringify(message, (_, value) => (typeof value === "bigint" ? `${value}` : value))}\n`);
 }
 
-async function load(id: number): Promise<unknown> {
-  write({ id, event: "load" });
+async function load(id: number, recentlyChanged: boolean): Promise<unknown> {
+  write({ id, event: "load", recently_changed: recentlyChanged });
   const { value, error } = await new Promise<Message>((resolve) => loaders.set(id, resolve));
   loaders.delete(id);
   if (error) throw new CacheError(error, { reason: "LOADER_ERROR" });
@@ -83,7 +83,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
     case "unlock":
       return locks.get(key)!.release();
     case "get_or_load":
-      return cache.getOrLoad(key, () => load(request.id), options);
+      return cache.getOrLoad(key, (_, { recentlyChanged }) => load(request.id, recentlyChanged), options);
     case "loaded":
       return loaders.get(request.call)?.(request);
     case "cancel":

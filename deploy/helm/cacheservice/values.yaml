@@ -24,6 +24,8 @@ settings:
   replication_factor: 2
   # Stampede protection for Redis clients, here or for a namespace (docs/guides/redis-protocol.md).
   # redis_load_wait_seconds: 0.5
+  # The longest lag of your database replicas, here or for a namespace (docs/guides/replica-lag.md).
+  # settle_seconds: 5
   # The gRPC server: builtin or grpcio (docs/design/transports.md).
   # transport: builtin
 

@@ -38,7 +38,7 @@ pytest_generate_tests = in_ways(*DIRECT, *PROXY)
 
 def test_public_names() -> None:
     names = ["Client", "Codec", "JsonCodec", "MsgspecCodec", "NearCache", "PickleCodec", "PydanticCodec"]
-    names += ["SyncClient", "Tls", "TopicGap", "TopicMessage"]
+    names += ["SyncClient", "Tls", "TopicGap", "TopicMessage", "recently_changed"]
     assert cacheservice.__all__ == names
     for name in names:
         assert getattr(cacheservice, name) is getattr(client, name)

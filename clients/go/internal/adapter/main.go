@@ -137,7 +137,7 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 		}
 		return false, nil
 	case "get_or_load":
-		return cache.GetOrLoad(ctx, r.Key, func(context.Context) (json.RawMessage, error) { return a.load(r.ID) }, r.options()...)
+		return cache.GetOrLoad(ctx, r.Key, func(ctx context.Context) (json.RawMessage, error) { return a.load(ctx, r.ID) }, r.options()...)
 	case "loaded":
 		if loader, ok := a.loaders.LoadAndDelete(r.Call); ok {
 			loader.(chan request) <- r
@@ -170,10 +170,10 @@ func (a *adapter) open(r request) error {
 	return err
 }
 
-func (a *adapter) load(id int) (json.RawMessage, error) {
+func (a *adapter) load(ctx context.Context, id int) (json.RawMessage, error) {
 	loaded := make(chan request, 1)
 	a.loaders.Store(id, loaded)
-	a.write(map[string]any{"id": id, "event": "load"})
+	a.write(map[string]any{"id": id, "event": "load", "recently_changed": cacheservice.RecentlyChanged(ctx)})
 	switch r := <-loaded; {
 	case r.Error != nil:
 		return nil, loaderError{errors.New(*r.Error)}

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.store import load_ms_of
+from cacheservice.store import is_provisional, load_ms_of
 from tests.unit.frontends.resp.clients import RedisCluster, redis_cluster
 
 
@@ -62,3 +62,15 @@ async def test_a_key_that_nobody_writes_is_awaited_once(monkeypatch: pytest.Monk
         assert cluster.servers["n1"]._node.lease_waits._polls_started <= 1
         await cluster.clients[0].pipeline("SET k late", "GET k")
         assert not cluster.servers["n1"]._access.budgets.by_resource["redis loads"].total
+
+
+async def test_no_command_extends_an_entry_beyond_its_settle_window() -> None:
+    async with redis_cluster(2, settle_seconds=600) as cluster:
+        client = await cluster.connect()
+        for fill in ("SET {k} v", "SET {k} v KEEPTTL", "SETNX {k} v", "HSET {k} f v", "RPUSH {k} v"):
+            await client.pipeline("DEL {k}", fill, "EXPIRE {k} 9000", fill, "PERSIST {k}", "RENAME {k} {k}2")
+            assert await client("TTL {k}2") in range(1, 601), fill
+            copies = [server._node.shard.store.peek("{k}2", 0) for server in cluster.servers.values()]
+            assert all(copy and is_provisional(copy) for copy in copies)
+        await client("SET lock v NX EX 9000")
+        assert await client("TTL lock") in range(601, 9001)

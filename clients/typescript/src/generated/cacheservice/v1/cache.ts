@@ -102,6 +102,7 @@ export interface GetResponse {
   ageSeconds: number;
   leaseToken: Buffer;
   leaseMs: number;
+  recentlyChanged: boolean;
   loadFailure: LoadFailure | undefined;
   hotMs: number;
   servedBy: string;
@@ -344,6 +345,7 @@ export interface LeaseAt {
   index: number;
   token: Buffer;
   leaseMs: number;
+  recentlyChanged: boolean;
 }
 
 export interface LoadFailureAt {
@@ -737,6 +739,7 @@ function createBaseGetResponse(): GetResponse {
     ageSeconds: 0,
     leaseToken: Buffer.alloc(0),
     leaseMs: 0,
+    recentlyChanged: false,
     loadFailure: undefined,
     hotMs: 0,
     servedBy: "",
@@ -772,6 +775,9 @@ export const GetResponse: MessageFns<GetResponse> = {
     }
     if (message.leaseMs !== 0) {
       writer.uint32(80).uint32(message.leaseMs);
+    }
+    if (message.recentlyChanged !== false) {
+      writer.uint32(112).bool(message.recentlyChanged);
     }
     if (message.loadFailure !== undefined) {
       LoadFailure.encode(message.loadFailure, writer.uint32(90).fork()).join();
@@ -869,6 +875,14 @@ export const GetResponse: MessageFns<GetResponse> = {
             message.leaseMs = reader.uint32();
             continue;
           }
+          case 14: {
+            if (tag !== 112) {
+              break;
+            }
+
+            message.recentlyChanged = reader.bool();
+            continue;
+          }
           case 11: {
             if (tag !== 90) {
               break;
@@ -949,6 +963,7 @@ export const GetResponse: MessageFns<GetResponse> = {
     message.ageSeconds = object.ageSeconds ?? 0;
     message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
     message.leaseMs = object.leaseMs ?? 0;
+    message.recentlyChanged = object.recentlyChanged ?? false;
     message.loadFailure = (object.loadFailure !== undefined && object.loadFailure !== null)
       ? LoadFailure.fromPartial(object.loadFailure)
       : undefined;
@@ -4286,7 +4301,7 @@ export const Dictionary: MessageFns<Dictionary> = {
 };
 
 function createBaseLeaseAt(): LeaseAt {
-  return { index: 0, token: Buffer.alloc(0), leaseMs: 0 };
+  return { index: 0, token: Buffer.alloc(0), leaseMs: 0, recentlyChanged: false };
 }
 
 export const LeaseAt: MessageFns<LeaseAt> = {
@@ -4299,6 +4314,9 @@ export const LeaseAt: MessageFns<LeaseAt> = {
     }
     if (message.leaseMs !== 0) {
       writer.uint32(24).uint32(message.leaseMs);
+    }
+    if (message.recentlyChanged !== false) {
+      writer.uint32(32).bool(message.recentlyChanged);
     }
     return writer;
   },
@@ -4340,6 +4358,14 @@ export const LeaseAt: MessageFns<LeaseAt> = {
             message.leaseMs = reader.uint32();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.recentlyChanged = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4360,6 +4386,7 @@ export const LeaseAt: MessageFns<LeaseAt> = {
     message.index = object.index ?? 0;
     message.token = object.token ?? Buffer.alloc(0);
     message.leaseMs = object.leaseMs ?? 0;
+    message.recentlyChanged = object.recentlyChanged ?? false;
     return message;
   },
 };

@@ -1,0 +1,134 @@
+"""Settle windows: for `settle_ms` after a deletion or invalidation, a load may still return the old value.
+
+These are the remote markers of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013). Markers do not
+travel. Each holder notes when it learned of a change, on its own monotonic clock, and assumes a change at the
+last moment at which it could have missed one.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from cacheservice.clock import Clock
+from cacheservice.namespace import namespace_of
+from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.store import Entry, Packed, is_collection, is_provisional, ttl_of, unpack, value_start
+
+SLOT_BITS: Final = 18
+"""A table has 2**18 slots, or 2 MiB. With 20,000 names in a window, about 1 % of the others seem changed."""
+MAX_TERMS: Final = 16
+"""Number of past terms for which a node remembers which keys it held."""
+LONG_AGO: Final = -(1 << 50)
+"""A time before any reading of `Clock.now_ms`."""
+
+
+class ChangeTimes:
+    """Upper bounds for the times at which any number of names last changed, in constant memory.
+
+    A Bloom filter with times for bits: Boldi and Vigna, "Compact Approximation of Lattice Functions" (2003).
+    """
+
+    def __init__(self) -> None:
+        self._slots = array("q", [LONG_AGO]) * (1 << SLOT_BITS)
+
+    def record(self, name: str, time: int) -> None:
+        for slot in _slots_of(name):
+            self._slots[slot] = max(self._slots[slot], time)
+
+    def latest(self, name: str) -> int:
+        return min([self._slots[slot] for slot in _slots_of(name)])
+
+
+def _slots_of(name: str) -> list[int]:
+    digest = xxh3_64_intdigest(name.encode(errors="surrogatepass"))
+    return [(digest >> (part * SLOT_BITS)) % (1 << SLOT_BITS) for part in range(3)]
+
+
+class Settling:
+    """Knows which keys have recently changed, and shortens the lives of their new entries."""
+
+    def __init__(self, clock: Clock, namespaces: Namespaces) -> None:
+        policies = {"": namespaces.default, **namespaces.by_name}
+        self._keys = {name: ChangeTimes() for name, policy in policies.items() if policy.settle_ms}
+        """A table per namespace, so that the deletions of one application do not affect another."""
+        self.is_on = bool(self._keys)
+        self.provisional = 0
+        """Number of entries whose life was limited to a window."""
+        self.invalidations = 0
+        self._clock = clock
+        self._namespaces = namespaces
+        self._fences = {kind: ChangeTimes() for kind in FenceKind if self.is_on}
+        self._prefix_lengths: dict[int, int] = {}
+        """By length, when a prefix was last invalidated."""
+        self._known_since = clock.now_ms()
+        self._is_holder: Callable[[str], bool] = lambda _: False
+        self._past_terms: list[tuple[int, Callable[[str], bool]]] = []
+        """When each term ended, and whether this node received a key's changes in it; the latest first."""
+
+    def covers(self, key: str) -> bool:
+        """Whether the key's namespace has settle windows."""
+        return self.is_on and self._namespaces.of(key).settle_ms > 0
+
+    def changed(self, key: str) -> None:
+        """Opens the key's window, because its value has changed in the origin."""
+        if self.covers(key):
+            self._times(key).record(key, self._clock.now_ms())
+
+    def stored(self, key: str, packed: Packed) -> None:
+        """Opens the window that an entry implies. A replica may get it instead of an earlier deletion."""
+        now, settle_ms = self._clock.now_ms(), self._namespaces.of(key).settle_ms
+        if not settle_ms:
+            return
+        if is_provisional(packed):
+            self._times(key).record(key, min(now, now + ttl_of(packed, now) - settle_ms))
+        elif is_collection(packed) and not unpack(Packed(packed[: value_start(packed)])).is_fresh(now):
+            self.changed(key)  # Removed, except for its request ids.
+
+    def invalidated(self, fence: Fence) -> None:
+        """Opens the window of a tag or prefix."""
+        if self.is_on:
+            self.invalidations += 1
+            self._fences[fence.kind].record(fence.pattern, self._clock.now_ms())
+            if fence.kind is FenceKind.PREFIX:
+                self._prefix_lengths[len(fence.pattern)] = self._clock.now_ms()
+
+    def term_began(self, is_holder: Callable[[str], bool], *, has_gap: bool) -> None:
+        """Notes whose changes this node receives from now on. With `has_gap`, it may have missed any."""
+        if not self.is_on:
+            return
+        self._past_terms.insert(0, (self._clock.now_ms(), self._is_holder))
+        self._is_holder = is_holder
+        while len(self._past_terms) > (0 if has_gap else MAX_TERMS):
+            self._known_since = self._past_terms.pop()[0]
+
+    def window_end(self, key: str, tags: Sequence[str], began: int) -> int | None:
+        """Returns the end of the window in which a load began at `began`; None if there was no window."""
+        if not self.covers(key):
+            return None
+        settle_ms = self._namespaces.of(key).settle_ms
+        horizon = began - settle_ms
+        times = [self._known_since, self._times(key).latest(key)]
+        times += [self._fences[FenceKind.TAG].latest(tag) for tag in tags]
+        times += [
+            self._fences[FenceKind.PREFIX].latest(key[:length])
+            for length, time in self._prefix_lengths.items()
+            if time > horizon
+        ]
+        times += [ended for ended, was_holder in self._past_terms if ended > horizon and not was_holder(key)]
+        changed = min(max(times), began)  # A later change voids the lease instead.
+        return changed + settle_ms if changed > horizon else None
+
+    def limit(self, key: str, entry: Entry, began: int) -> None:
+        """Makes a new entry provisional if its load began within a window. It may then be dead already."""
+        end = self.window_end(key, entry.tags, began)
+        if end is not None:
+            self.provisional += 1
+            entry.make_provisional(max(end, self._clock.now_ms()))
+
+    def _times(self, key: str) -> ChangeTimes:
+        return self._keys.get(namespace_of(key)) or self._keys[""]
