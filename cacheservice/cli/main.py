@@ -52,6 +52,7 @@ _SECTIONS = {
         "import": ("transfer.import_", "Import entries from Redis, Valkey or memcached."),
         "mirror": ("transfer.mirror", "Import from Redis or Valkey, and follow its changes."),
         "copy": ("transfer.copy", "Copy entries to another cluster."),
+        "follow": ("follow.follow", "Invalidate entries when their rows change in PostgreSQL."),
         "warm": ("access_logs.warm", "Preload the most read keys from your database."),
     },
     "Measure": {
@@ -62,7 +63,7 @@ _SECTIONS = {
 }
 """The sections of --help. Each command has its MODULE.FUNCTION in this package, and a summary."""
 _COMMANDS = {name: path for section in _SECTIONS.values() for name, (path, _) in section.items()}
-_WITH_PASSWORDS = ("import", "mirror")
+_WITH_PASSWORDS = ("import", "mirror", "follow")
 """The commands whose arguments may contain a password."""
 _ARGUMENTS = "cacheservice.arguments"
 _UsageError: Any = typer.BadParameter.__base__

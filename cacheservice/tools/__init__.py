@@ -1,1 +1,1 @@
-"""Programs that run outside the nodes, as clients: import, backup, load generation and access logs."""
+"""Programs that run outside the nodes, as clients: import, backup, follow, load generation, access logs."""

@@ -218,6 +218,28 @@ topologySpreadConstraints:
   - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway}
   - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}
 
+# Invalidates entries when their rows change in PostgreSQL (docs/guides/postgres.md).
+follow:
+  enabled: false
+  # With one, the loss of its pod invalidates all mapped entries.
+  replicas: 2
+  # A Secret with postgres://USER:PASSWORD@HOST/DATABASE.
+  urlSecret: {name: "", key: uri}
+  # The content of the mapping file.
+  mapping: ""
+  # A Secret that is mounted at /postgres, for a URL with sslrootcert=/postgres/ca.crt.
+  filesSecret: ""
+  # The client certificate for the nodes. By default the one that the chart issues.
+  tlsSecret: ""
+  # Such as --max-wal=16GiB.
+  extraArgs: []
+  # Rules of a NetworkPolicy that lead to the database.
+  egress:
+    - ports: [{port: 5432, protocol: TCP}]
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 512Mi}
+
 # Further variables, as in a container. To push metrics and traces (the collector needs networkPolicy.extraEgress, too):
 #   extraEnv:
 #     - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector.monitoring:4318"}

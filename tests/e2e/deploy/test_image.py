@@ -24,7 +24,8 @@ EXTRAS = PROJECT["optional-dependencies"]
 def test_the_pinned_versions_are_those_that_the_project_takes() -> None:
     """Else run `make lock`."""
     for dependency in map(
-        Requirement, PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["import"] + EXTRAS["lua"]
+        Requirement,
+        PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["import"] + EXTRAS["lua"] + EXTRAS["postgres"],
     ):
         assert PINNED[dependency.name] in dependency.specifier, dependency
 

@@ -24,6 +24,11 @@ app.kubernetes.io/name: {{ .Chart.Name }}-test
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
+{{- define "cacheservice.followSelector" -}}
+app.kubernetes.io/name: {{ .Chart.Name }}-follow
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
 {{/* Without the chart's own version: a new one should not replace pods whose image stays the same. */}}
 {{- define "cacheservice.podLabels" -}}
 {{ include "cacheservice.selector" . }}

@@ -1,16 +1,21 @@
+{{- /* Followers are a job of their own, or the alerts would count them as nodes. */}}
+{{- $selectors := dict "" "cacheservice.selector" }}
+{{- if (.Values.follow).enabled }}{{ $_ := set $selectors "-follow" "cacheservice.followSelector" }}{{ end }}
+{{- range $suffix, $selector := $selectors }}
 {{- range $kind, $endpoints := dict "PodMonitor" "podMetricsEndpoints" "ServiceMonitor" "endpoints" }}
 {{- $monitor := index $.Values.metrics (untitle $kind) }}
 {{- if $monitor.enabled }}
+---
 apiVersion: monitoring.coreos.com/v1
 kind: {{ $kind }}
 metadata:
-  {{- include "cacheservice.monitoringMetadata" (list $ $monitor "") | nindent 2 }}
+  {{- include "cacheservice.monitoringMetadata" (list $ $monitor $suffix) | nindent 2 }}
 spec:
   namespaceSelector:
     matchNames: [{{ $.Release.Namespace | quote }}]
   selector:
     matchLabels:
-      {{- include "cacheservice.selector" $ | nindent 6 }}
+      {{- include $selector $ | nindent 6 }}
   {{ $endpoints }}:
     - port: http
       path: /metrics
@@ -22,7 +27,7 @@ spec:
       relabelings:
         - action: replace
           targetLabel: job
-          replacement: {{ include "cacheservice.job" $ | quote }}
+          replacement: {{ print (include "cacheservice.job" $) $suffix | quote }}
         # Unlike its address, a pod's name is readable in alerts, and stays the same when the pod is replaced.
         - action: replace
           targetLabel: instance
@@ -30,5 +35,6 @@ spec:
         {{- with $monitor.relabelings }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -16,6 +16,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "cacheservice.selector" . | nindent 14 }}
+        {{- if (.Values.follow).enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "cacheservice.followSelector" . | nindent 14 }}
+        {{- end }}
         {{- if .Values.tests.enabled }}
         - podSelector:
             matchLabels:

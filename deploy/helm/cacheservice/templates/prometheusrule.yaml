@@ -5,6 +5,10 @@
 {{- $jobSelector := printf "job=%q" $job }}
 {{- $setSelector := printf "namespace=%q, statefulset=%q" .Release.Namespace (include "cacheservice.fullname" .) }}
 {{- $group := first (.Files.Get "monitoring/alerts.yaml" | fromYaml).groups }}
+{{- if (.Values.follow).enabled }}
+  {{- $file := .Files.Get "monitoring/follow-alerts.yaml" | replace `job="follow"` (printf "job=%q" (print $job "-follow")) }}
+  {{- $_ := concat $group.rules (first (fromYaml $file).groups).rules | set $group "rules" }}
+{{- end }}
 {{- $rules := list }}
 {{- $unknown := $chosen.disabled | default list }}
 {{- range $rule := $group.rules }}

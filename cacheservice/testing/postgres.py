@@ -15,8 +15,7 @@ from typing import Any, Self
 import psycopg2
 from psycopg2.extensions import connection
 
-from benchmarks.harness.unavailable import BenchmarkImpossible
-from cacheservice.testing import free_port, wait_until
+from cacheservice.testing.processes import free_port, wait_until
 
 _USER = "nobody" if os.geteuid() == 0 else None
 """PostgreSQL refuses to run as root."""
@@ -39,7 +38,7 @@ def programs() -> Path:
         with suppress(OSError):
             subprocess.run([folder / "postgres", "-V"], user=_USER, cwd="/", capture_output=True)
             return folder
-    raise BenchmarkImpossible("PostgreSQL is not installed: run `make tools`")
+    raise FileNotFoundError("PostgreSQL is not installed, and POSTGRES_BIN is not set")
 
 
 class Postgres:

@@ -1,0 +1,110 @@
+"""The command that invalidates entries from PostgreSQL's change stream."""
+
+from __future__ import annotations
+
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from threading import Event
+from typing import Annotated
+
+import typer
+from pydantic import ByteSize, TypeAdapter
+
+from cacheservice.address import split_address
+from cacheservice.cli.connecting import open_client, with_tls_flags
+from cacheservice.cli.early_signals import exit_on_signals
+from cacheservice.cli.output import DEFAULT_TARGET, Target, duration_parser, fail, pluralize, split_targets
+from cacheservice.tools.postgres.invalidator import Invalidator
+from cacheservice.tools.postgres.mapping import Table, parse_mapping
+from cacheservice.tools.postgres.status import Status, serve_status
+from cacheservice.units import normalize_size
+
+_MIN_WAL_BYTES = 64 * 1024**2
+
+
+def _wal_size(text: str) -> int:
+    size = int(TypeAdapter(ByteSize).validate_python(normalize_size(text)))
+    if size < _MIN_WAL_BYTES:
+        raise typer.BadParameter(f"must be at least 64MiB, got {text}")
+    return size
+
+
+@with_tls_flags
+def follow(
+    url: Annotated[
+        str,
+        typer.Argument(
+            envvar="DATABASE_URL",
+            help="postgres://USER@HOST:PORT/DATABASE of the primary. Put the password in PGPASSWORD.",
+        ),
+    ],
+    mapping: Annotated[Path, typer.Option(help="A TOML file that maps tables to keys and tags.")],
+    publication: Annotated[str, typer.Option(help="The publication that has the tables.")] = "cacheservice",
+    check: Annotated[bool, typer.Option("--check", help="Print what is missing, and exit.")] = False,
+    max_lag: Annotated[
+        float, typer.Option(parser=duration_parser(30, 3_600), help="Give up the slot at this lag.")
+    ] = 60,
+    max_wal: Annotated[
+        int,
+        typer.Option(
+            parser=_wal_size,
+            metavar="SIZE",
+            show_default="4GiB",
+            help="Give up a slot that retains more WAL.",
+        ),
+    ] = 4 * 1024**3,
+    http_listen: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz.")
+    ] = None,
+    target: Target = DEFAULT_TARGET,
+) -> None:
+    """Invalidate entries when their rows change in PostgreSQL, until stopped.
+
+    After a time in which no follower was running, all mapped entries are invalidated. Run two to avoid that.
+    """
+    try:
+        from cacheservice.tools.postgres.database import describe
+        from cacheservice.tools.postgres.follower import FAILURES, Config, Follower
+    except ModuleNotFoundError as error:
+        fail(f"{error.name} is missing: pip install 'cacheservice[postgres]'", code=2)
+    config, status = Config(_read_mapping(mapping), publication, max_lag, max_wal), Status()
+    with closing(Invalidator(open_client(split_targets(target)), status)) as cache:
+        try:
+            follower = Follower(url, config, cache, status)
+        except ValueError as error:
+            fail(f"URL: {error}", code=2)
+        if check:
+            try:
+                problems = follower.check()
+            except FAILURES as error:
+                fail(describe(error))
+        else:
+            _become_server(status, http_listen, hung_seconds=5 * max_lag)
+            # Signal handlers do not run while the main thread waits in libpq.
+            with ThreadPoolExecutor(1) as thread:
+                problems = thread.submit(follower.run, Event()).result()
+    if problems:
+        print(*problems, sep="\n", flush=True)
+        fail(f"found {pluralize(len(problems), 'problem')}; further steps may follow, so check again")
+    print(f"ready to follow {pluralize(len(config.tables), 'table')}")
+
+
+def _read_mapping(path: Path) -> list[Table]:
+    try:
+        return parse_mapping(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        fail(f"--mapping: {error.strerror}", code=2)
+    except ValueError as error:
+        fail(f"--mapping: {error}", code=2)
+
+
+def _become_server(status: Status, http_listen: str | None, *, hung_seconds: float) -> None:
+    exit_on_signals("serve")  # There is nothing to save, and the slot ends with the connection.
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    if http_listen:
+        try:
+            serve_status(status, *split_address(http_listen), hung_seconds=hung_seconds)
+        except (OSError, ValueError) as error:
+            fail(f"--http-listen: {error}", code=2)

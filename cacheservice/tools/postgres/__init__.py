@@ -1,0 +1,1 @@
+"""`cacheservice follow`: invalidates entries from PostgreSQL's change stream. Start with follower.py."""

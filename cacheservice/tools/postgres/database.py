@@ -1,0 +1,137 @@
+"""The two connections to PostgreSQL: one for queries, and one that owns a temporary replication slot."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import select
+from typing import Any, Final
+
+import psycopg2
+from psycopg2.extensions import parse_dsn, quote_ident
+from psycopg2.extras import LogicalReplicationConnection, NamedTupleCursor
+
+from cacheservice.tools.postgres.transactions import Snapshot
+
+_DEFAULTS: Final = {
+    "application_name": "cacheservice_follow",
+    "connect_timeout": "5",
+    "keepalives_idle": "5",
+    "keepalives_interval": "2",
+    "tcp_user_timeout": "15000",
+}
+_REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "primary"}
+_SETTINGS: Final = ("DateStyle=ISO", "TimeZone=UTC", "IntervalStyle=postgres", "bytea_output=hex", "jit=off")
+_TIMEOUTS: Final = ("wal_sender", "idle_session", "idle_in_transaction_session", "lock", "statement")
+"""One for each state of a session, so that the server itself drops the slot of a follower that hangs."""
+
+
+def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
+    """Parses a libpq URL or connection string. The ValueError never quotes it, unlike libpq's errors."""
+    invalid = ValueError("expected postgres://USER@HOST:PORT/DATABASE; percent-encode any other @, / and %")
+    try:
+        given = parse_dsn(url)
+    except (psycopg2.Error, ValueError):
+        raise invalid from None
+    # In these cases libpq takes a part of the password for a host, port or database, which its errors show.
+    if re.match(r"(?s)\w+://.*[@/?].*@", url) or not re.fullmatch(r"[\d,]*", given.get("port", "")):
+        raise invalid
+    settings = [*_SETTINGS, *(f"{name}_timeout={round(timeout * 1_000)}" for name in _TIMEOUTS)]
+    options = " -c ".join([given.get("options", os.environ.get("PGOPTIONS", "")), *settings])
+    return {**_DEFAULTS, **given, **_REQUIRED, "options": options}
+
+
+def describe(error: Exception) -> str:
+    """Returns an error's message on one line."""
+    return " ".join(str(error).split())
+
+
+class Database:
+    """A connection for queries. It reads only system catalogs, and locks none of the application's tables."""
+
+    def __init__(self, parameters: dict[str, Any]) -> None:
+        self._connection = psycopg2.connect(**parameters)
+        self._connection.autocommit = True
+        self.version: int = self._connection.server_version
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def query(self, statement: str, *parameters: object) -> list[Any]:
+        """Returns the rows as named tuples."""
+        with self._connection.cursor(cursor_factory=NamedTupleCursor) as cursor:
+            cursor.execute(statement, parameters)
+            return list(cursor.fetchall())
+
+    def snapshot(self) -> Snapshot:
+        return Snapshot.parse(self.query("SELECT pg_current_snapshot()")[0][0])
+
+    def running_xids(self) -> list[int]:
+        rows = self.query("SELECT transactionid FROM pg_locks WHERE locktype = 'transactionid' AND granted")
+        return [int(xid) for (xid,) in rows]
+
+    def wal_range(self, slot: str) -> range:
+        """Returns the LSNs that a slot retains, up to the end of the flushed WAL."""
+        rows = self.query(
+            "SELECT restart_lsn, pg_current_wal_flush_lsn() FROM pg_replication_slots"
+            " WHERE slot_name = %s AND restart_lsn IS NOT NULL",
+            slot,
+        )
+        if not rows:
+            raise psycopg2.OperationalError("the slot is gone, or the address leads to several servers")
+        return range(*map(_lsn, rows[0]))
+
+
+class Stream:
+    """A replication connection. The server drops its slot when it ends."""
+
+    def __init__(self, parameters: dict[str, Any]) -> None:
+        self._connection = psycopg2.connect(connection_factory=LogicalReplicationConnection, **parameters)
+        self._cursor: Any = self._connection.cursor()
+        self.slot = f"cacheservice_{secrets.token_hex(8)}"
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def identify(self) -> str:
+        """Names the history in which LSNs are comparable. A restored disk differs only in the start time."""
+        system, timeline, _, database = self._row("IDENTIFY_SYSTEM")
+        return repr((system, timeline, database, self._row("SELECT pg_postmaster_start_time()::text")))
+
+    def start(self, publication: str) -> tuple[int, Snapshot]:
+        """Creates the slot, which waits for running writers. Returns its first LSN, and what precedes it."""
+        self._cursor.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
+        slot = self._row(f"CREATE_REPLICATION_SLOT {self.slot} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'use')")
+        snapshot = Snapshot.parse(self._row("SELECT pg_current_snapshot()")[0])
+        self._cursor.execute("COMMIT")
+        options = {"proto_version": "1", "publication_names": quote_ident(publication, self._cursor)}
+        self._cursor.start_replication(self.slot, options=options)
+        return _lsn(slot[1]), snapshot
+
+    @property
+    def sent(self) -> int:
+        """The LSN of the last message or keepalive."""
+        return int(self._cursor.wal_end)
+
+    def read(self) -> bytes | None:
+        """Returns the next message, or None if there is none yet."""
+        message = self._cursor.read_message()
+        return None if message is None else message.payload
+
+    def wait(self, seconds: float) -> None:
+        """Waits for more data, after `read` has returned None."""
+        select.select([self._connection], [], [], max(0, seconds))
+
+    def confirm(self, lsn: int) -> None:
+        """Lets the server recycle the WAL before `lsn`, and asks for a keepalive."""
+        self._cursor.send_feedback(write_lsn=lsn, flush_lsn=lsn, apply_lsn=lsn, reply=True)
+
+    def _row(self, command: str) -> Any:
+        self._cursor.execute(command)
+        return self._cursor.fetchone()
+
+
+def _lsn(text: str) -> int:
+    high, low = text.split("/")
+    return int(high, 16) << 32 | int(low, 16)

@@ -1,0 +1,144 @@
+"""The mapping file: which keys and tags depend on the rows of which tables."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from string import Formatter
+from typing import Any, Final, NamedTuple
+
+from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
+
+_FORMATS: Final[dict[str, Callable[[str], str]]] = {
+    "": str,
+    "text": str,
+    "lower": str.lower,
+    "hex": lambda text: text.removeprefix("\\x").replace("-", ""),
+    "date": lambda text: text.partition(" ")[0],
+}
+_OPTIONS: Final = ("keys", "tags", "tagged_prefixes", "null")
+
+
+class Field(NamedTuple):
+    """A placeholder, `{column:format}`."""
+
+    column: str
+    format: str
+
+    def render(self, text: str) -> str:
+        """Converts a value from PostgreSQL's text form."""
+        true, slash, false = self.format.partition("/")
+        if slash:
+            return true if text == "t" else false
+        return _FORMATS[self.format](text)
+
+
+@dataclass(frozen=True)
+class Template:
+    """A key or tag with placeholders."""
+
+    literals: tuple[str, ...]
+    """The text before, between and after the fields."""
+    fields: tuple[Field, ...]
+    is_tag: bool
+
+    @property
+    def max_bytes(self) -> int:
+        return MAX_TAG_BYTES if self.is_tag else MAX_KEY_BYTES
+
+    def render(self, row: Mapping[str, str | None], null: str | None) -> str | None:
+        """Returns the key or tag, or None if no entry can have it. Raises KeyError for a missing column."""
+        name = self.literals[0]
+        for field, literal in zip(self.fields, self.literals[1:], strict=True):
+            value = row[field.column]
+            text = null if value is None else field.render(value)
+            if text is None:
+                return None
+            name += text + literal
+        return name if 0 < len(name.encode()) <= self.max_bytes else None
+
+
+@dataclass(frozen=True, eq=False)
+class Table:
+    """The mapping of one table."""
+
+    schema: str
+    name: str
+    templates: tuple[Template, ...]
+    tagged_prefixes: tuple[str, ...]
+    """Prefixes of all keys whose entries carry this table's tags."""
+    null: str | None
+    """The text for NULL. With None, a template with a NULL names nothing."""
+
+    def __str__(self) -> str:
+        return f"{self.schema}.{self.name}"
+
+    @property
+    def columns(self) -> set[str]:
+        return {field.column for template in self.templates for field in template.fields}
+
+    @property
+    def prefixes(self) -> set[str]:
+        """Key prefixes that cover everything which the templates with placeholders can name."""
+        keys = (each.literals[0] for each in self.templates if each.fields and not each.is_tag)
+        return {*keys, *self.tagged_prefixes}
+
+
+def parse_mapping(text: str) -> list[Table]:
+    """Parses a mapping in TOML. Raises ValueError, which names the field."""
+    document = tomllib.loads(text)
+    sections = document.pop("tables", None)
+    if document or not sections or not isinstance(sections, dict):
+        raise ValueError("expected one or more sections [tables.NAME], and nothing else")
+    tables: dict[str, Table] = {}
+    for name, options in sections.items():
+        try:
+            table = _table(name, options)
+        except ValueError as error:
+            raise ValueError(f"tables.{name}: {error}") from None
+        if tables.setdefault(str(table), table) is not table:
+            raise ValueError(f"tables.{name}: {table} is mapped twice")
+    return list(tables.values())
+
+
+def _table(name: str, options: Any) -> Table:
+    if not isinstance(options, dict) or options.keys() - _OPTIONS:
+        raise ValueError(f'the options are {", ".join(_OPTIONS)}; a schema is given as [tables."shop.users"]')
+    keys = [_template(text, is_tag=False) for text in _texts(options, "keys", MAX_KEY_BYTES)]
+    tags = [_template(text, is_tag=True) for text in _texts(options, "tags", MAX_TAG_BYTES)]
+    prefixes = _texts(options, "tagged_prefixes", MAX_KEY_BYTES)
+    if not keys and not tags:
+        raise ValueError("keys or tags are required")
+    if any(tag.fields for tag in tags) and not prefixes:
+        raise ValueError("tagged_prefixes must list the prefixes of the keys that carry these tags")
+    if not isinstance(options.get("null", ""), str):
+        raise ValueError("null must be a string")
+    schema, _, name = name.rpartition(".")
+    return Table(schema or "public", name, (*keys, *tags), tuple(prefixes), options.get("null"))
+
+
+def _texts(options: dict[str, Any], name: str, max_bytes: int) -> list[str]:
+    texts = options.get(name, [])
+    if isinstance(texts, list) and all(
+        isinstance(t, str) and 0 < len(t.encode()) <= max_bytes for t in texts
+    ):
+        return texts
+    raise ValueError(f"{name} must be a list of strings of 1 to {max_bytes} bytes")
+
+
+def _template(text: str, *, is_tag: bool) -> Template:
+    literals, fields = [""], []
+    for literal, column, spec, conversion in Formatter().parse(text):
+        literals[-1] += literal
+        if column is None:
+            continue
+        field = Field(column, spec or "")
+        if not column or conversion or not (field.format in _FORMATS or field.format.count("/") == 1):
+            formats = ", ".join(filter(None, _FORMATS))
+            raise ValueError(f"{text!r}: expected {{column}} or {{column:FORMAT}}, with {formats} or YES/NO")
+        fields.append(field)
+        literals.append("")
+    if not is_tag and not literals[0].strip("{"):
+        raise ValueError(f"{text!r} must begin with fixed text, the prefix that is invalidated after a gap")
+    return Template(tuple(literals), tuple(fields), is_tag)

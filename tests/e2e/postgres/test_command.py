@@ -1,0 +1,131 @@
+"""The command `follow`, and the advice of its --check."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from cacheservice import SyncClient
+from cacheservice.cli.main import app
+from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.testing.follower import FollowerProcess
+from cacheservice.testing.postgres import Postgres
+from tests.documents import ROOT, blocks_of
+
+Check = Callable[..., Any]
+PLAIN = "CREATE TABLE t (id int PRIMARY KEY, x int);"
+GENERATED = "g int GENERATED ALWAYS AS (id + 1) STORED"
+PARTITIONED = "PARTITION BY LIST (id); CREATE TABLE t1 PARTITION OF t DEFAULT;"
+PUBLISH = "ALTER PUBLICATION cacheservice"
+
+
+@pytest.fixture
+def check(database: Postgres, node: NodeProcess, tmp_path: Path) -> Check:
+    def run(key: str = "t:{x}", url: str = database.url) -> Any:
+        (tmp_path / "m.toml").write_text(f'tables.t.keys = ["{key}"]')
+        arguments = ["follow", url, "--check", f"--mapping={tmp_path}/m.toml", f"--target={node.address}"]
+        return CliRunner().invoke(app, arguments, catch_exceptions=False)
+
+    return run
+
+
+def statements(output: str) -> list[str]:
+    return re.findall(r"(?m)^    (.*);$", output)
+
+
+@pytest.mark.parametrize(
+    ("schema", "end"),
+    [
+        (PLAIN + "DROP PUBLICATION cacheservice", "ready"),
+        (PLAIN + "DROP PUBLICATION cacheservice; CREATE PUBLICATION cacheservice FOR ALL TABLES", "ready"),
+        (PLAIN + f"{PUBLISH} SET TABLES IN SCHEMA public", "ready"),
+        (PLAIN + "CREATE TABLE child () INHERITS (t)", "ready"),
+        ("CREATE TABLE t (id int, x int)", "ready"),
+        ("CREATE TABLE t (id int, x int PRIMARY KEY DEFERRABLE)", "ready"),
+        (f"CREATE TABLE t (id int PRIMARY KEY, x int) {PARTITIONED}", "ready"),
+        (f"CREATE TABLE t (id int PRIMARY KEY, x int NOT NULL, {GENERATED})", "ready"),
+        (
+            f"CREATE TABLE t (id int, x int, {GENERATED}, PRIMARY KEY (id) INCLUDE (x))",
+            "lacks x; FULL can stop",
+        ),
+        (f"CREATE TABLE t (id int, x int, {GENERATED}, PRIMARY KEY (x, g))", "adding it can stop"),
+        (f"CREATE TABLE t (id int, x int) {PARTITIONED}", "primary key first"),
+        (f"CREATE TABLE t (id int, x int) {PARTITIONED} {PUBLISH} SET (publish_via_partition_root)", "hides"),
+        (PLAIN + "CREATE PUBLICATION other FOR TABLE t (id)", "column list"),
+        (PLAIN + f"{PUBLISH} ADD TABLE t (id)", "omits rows or mapped columns"),
+        (PLAIN + f"{PUBLISH} ADD TABLE t WHERE (id > 5)", "omits rows or mapped columns"),
+        (PLAIN + f"{PUBLISH} SET (publish = 'insert')", "omits some kinds"),
+        (PLAIN + "ALTER TABLE t SET UNLOGGED", "not streamed"),
+        ("CREATE TABLE t (id int, x numeric)", "{x:text}"),
+    ],
+)
+def test_the_advice_never_stops_writes(database: Postgres, check: Check, schema: str, end: str) -> None:
+    database.sql(schema)
+    for _ in range(3):
+        done = check()
+        for statement in statements(done.output):
+            database.sql(statement)
+            database.sql("INSERT INTO t VALUES (1, 1); UPDATE t SET x = 2; DELETE FROM t")
+        if not statements(done.output):
+            break
+    assert end in done.output
+    assert done.exit_code == (end != "ready")
+
+
+def test_mistakes_in_templates_are_found(database: Postgres, check: Check) -> None:
+    assert "no table public.t" in check().output
+    database.sql(f"CREATE TABLE t (id int, b bool, {GENERATED})")
+    output = check("t:{{id}}{b}{g}{y}").output
+    assert all(part in output for part in ("{{{id}}}", "{b:True/False}", "g is generated", "no column y"))
+
+
+def test_settings_of_the_server_are_checked(check: Check) -> None:
+    with Postgres(
+        wal_level="replica", max_replication_slots=0, synchronous_standby_names="ANY 1 (*)"
+    ) as other:
+        other.sql("SET synchronous_commit = off; CREATE USER plain")
+        output = check(url=other.url + "?user=plain").output
+    assert "would count the follower as a standby" in output
+    assert statements(output) == [
+        'ALTER ROLE "plain" REPLICATION',
+        "ALTER SYSTEM SET max_replication_slots = 3",
+        "ALTER SYSTEM SET wal_level = logical",
+        'CREATE PUBLICATION "cacheservice"',
+    ]
+
+
+def test_no_message_has_the_password(check: Check) -> None:
+    passwords = ("secret", "a@secret", "secret/a", "1/secret", "secret%", "a?secret", "a secret")
+    urls = [f"postgres://u:{password}@127.0.0.1:1/d" for password in passwords]
+    for url in (*urls, "postgres://u:secret/d", "password=a secret", "postgresql+x://u:secret@h/d?a=b"):
+        done = check(url=url)
+        assert done.exit_code in (1, 2)
+        assert "secret" not in done.output
+
+
+def test_the_guide_works_for_a_role_without_rights_on_tables(
+    database: Postgres, node: NodeProcess, cache: SyncClient, tmp_path: Path
+) -> None:
+    guide, mapping = ROOT / "docs/guides/postgres.md", tmp_path / "follow.toml"
+    mapping.write_text(next(block.code for block in blocks_of(guide) if block.file == mapping.name))
+    database.sql("CREATE USER follower REPLICATION; CREATE TABLE orders (id int PRIMARY KEY, user_id int)")
+    database.sql(f"ALTER TABLE orders REPLICA IDENTITY FULL; {PUBLISH} ADD TABLE orders")
+    with FollowerProcess(database.url + "?user=follower&password=secret", mapping, node.address) as follower:
+        follower.wait_ready()
+        cache.set("page:1", b"old", tags=["orders-of:7"])
+        database.sql("INSERT INTO orders VALUES (1, 7)")
+        wait_until(lambda: cache.get("page:1") is None, "the invalidation")
+        assert follower.get("/healthz")[0] == 200
+        alerts = ROOT / "deploy/helm/cacheservice/monitoring/follow-alerts.yaml"
+        metric = re.compile(r"cacheservice_follow_\w+")
+        named = metric.findall(guide.read_text() + alerts.read_text())
+        assert set(named) <= set(metric.findall(follower.get("/metrics")[1]))
+        follower.process.terminate()
+        assert follower.process.wait() == 0
+    assert "invalidated all entries of public.users" in follower.log.read_text()
+    assert "secret" not in follower.log.read_text()

@@ -1,0 +1,309 @@
+"""Followers in threads, between a real PostgreSQL and a real node."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+from threading import Event
+from typing import Any
+
+import pytest
+
+from cacheservice import Client, SyncClient
+from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.testing.postgres import Postgres
+from cacheservice.tools.postgres.database import Stream, connection_parameters
+from cacheservice.tools.postgres.follower import Config, Follower
+from cacheservice.tools.postgres.invalidator import CHECKPOINT_PREFIX, Invalidator
+from cacheservice.tools.postgres.mapping import parse_mapping
+from cacheservice.tools.postgres.status import Status
+
+USERS = 'tables.users.keys = ["user:{id}"]\n'
+SLOTS = "SELECT slot_name FROM pg_replication_slots"
+
+
+class Running:
+    def __init__(self, url: str, address: str, config: Config) -> None:
+        self.status, self._stop, self._thread = Status(), Event(), ThreadPoolExecutor(1)
+        self._ended = self._thread.submit(self._run, url, address, config)
+
+    def _run(self, url: str, address: str, config: Config) -> None:
+        with closing(Invalidator(Client(address, timeout=min(10, config.max_lag)), self.status)) as cache:
+            assert Follower(url, config, cache, self.status).run(self._stop) == []
+
+    def close(self) -> None:
+        self._stop.set()
+        self._thread.shutdown()
+        self._ended.result()
+
+    def catch_up(self) -> None:
+        """Trusts the lag that the follower reports, so each test also checks that."""
+        now = time.monotonic()
+        wait_until(
+            lambda: self._ended.result() if self._ended.done() else self.status.fresh_at > now, "no lag"
+        )
+
+    def tick(self) -> None:
+        last = self.status.active_at
+        wait_until(lambda: self.status.active_at > last, "a tick")
+
+    def metric(self, name: str, **labels: str) -> float | None:
+        return self.status.registry.get_sample_value(f"cacheservice_follow_{name}", labels)
+
+
+Follow = Callable[..., Running]
+
+
+@pytest.fixture
+def follow(database: Postgres, node: NodeProcess, cache: SyncClient) -> Iterator[Follow]:  # noqa: ARG001
+    def start(mapping: str = USERS, *, url: str = database.url, wait: bool = True, **options: Any) -> Running:
+        config = replace(Config(parse_mapping(mapping), interval=0.05, checkpoint_ttl=0.3), **options)
+        running = stack.enter_context(closing(Running(url, node.address, config)))
+        if wait:
+            running.catch_up()
+        return running
+
+    with ExitStack() as stack:
+        yield start
+
+
+def removed(cache: SyncClient, follower: Running, database: Postgres, statement: str, keys: str) -> str:
+    """Returns those of the keys that the statement invalidates. Each has the tag `of:KEY`."""
+    for key in keys.split():
+        cache.set(key, b"old", tags=[f"of:{key}"[:100]])
+    database.sql(statement)
+    follower.catch_up()
+    return " ".join(key for key in keys.split() if cache.get(key) is None)
+
+
+@contextmanager
+def invisible_commit(database: Postgres, statement: str) -> Iterator[None]:
+    waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(database.sql, f"SET synchronous_commit = on; {statement}")
+        wait_until(lambda: database.sql(f"SELECT pid {waiting}"), "the commit")
+        try:
+            yield
+        finally:
+            database.sql(f"SELECT pg_cancel_backend(pid) {waiting}")
+
+
+def test_old_and_new_rows_invalidate_exactly_their_entries(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    database.sql("ALTER TABLE users REPLICA IDENTITY FULL")
+    follower = follow(
+        '[tables.users]\nkeys = ["u:{id}", "all"]\ntags = ["of:p:{org}"]\ntagged_prefixes = ["p:"]'
+    )
+    for statement, expected in {
+        "INSERT INTO users VALUES (1, NULL)": "u:1 all",
+        "UPDATE users SET org = 7": "u:1 p:7 all",
+        "UPDATE users SET org = 8": "u:1 p:7 p:8 all",
+        "UPDATE users SET id = 2": "u:1 u:2 p:8 all",
+        "BEGIN; DELETE FROM users; ROLLBACK": "",
+        "VACUUM FULL ANALYZE users": "",
+        "CREATE INDEX ON users (org)": "",
+        "BEGIN; SAVEPOINT s; DELETE FROM users; COMMIT": "u:2 p:8 all",
+        "INSERT INTO users SELECT n, n FROM generate_series(100, 3000) n": "u:1 u:2 p:7 p:8 all",
+        "TRUNCATE users": "u:1 u:2 p:7 p:8 all",
+    }.items():
+        assert removed(cache, follower, database, statement, "u:1 u:2 p:7 p:8 all allow") == expected, (
+            statement
+        )
+    assert follower.metric("flushes_total", reason="large_transaction") == 1
+
+
+def test_values_do_not_depend_on_the_settings_of_the_role(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    database.sql(
+        "ALTER TABLE users ADD b bool, ADD t timestamptz, ADD u uuid, ADD é text, REPLICA IDENTITY FULL"
+    )
+    mapping = (
+        '[tables.users]\nnull = "None"\nkeys = ["k:{{{id}}}:{org}:{b:True/False}:{t:date}:{u:hex}:{é:lower}"]'
+    )
+    follower = follow(mapping, url=database.url + "?options=-cDateStyle%3DGerman%20-cTimeZone%3DAsia/Tokyo")
+    key = f"k:{{1}}:None:True:2026-01-02:{'a' * 32}:ü"
+    insert = f"INSERT INTO users VALUES (1, NULL, true, '2026-01-02 23:00Z', '{'A' * 32}', 'Ü')"
+    assert removed(cache, follower, database, insert, f"{key} k:{{2}}") == key
+
+
+def test_an_unchanged_toasted_key_is_known(database: Postgres, cache: SyncClient, follow: Follow) -> None:
+    database.sql(
+        "CREATE TABLE t (k text PRIMARY KEY, pad text, n int); ALTER PUBLICATION cacheservice ADD TABLE t;"
+        "ALTER TABLE t ALTER k SET STORAGE EXTERNAL, ALTER pad SET STORAGE PLAIN;"
+        "INSERT INTO t VALUES (repeat('k', 500), repeat('p', 3000))"
+    )
+    follower, key = follow('tables.t.keys = ["t:{k}"]'), "t:" + "k" * 500
+    assert removed(cache, follower, database, "UPDATE t SET n = 1", f"{key} t:other") == key
+
+
+def test_partitions_and_changes_of_the_schema(database: Postgres, cache: SyncClient, follow: Follow) -> None:
+    database.sql(
+        "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY LIST (id);"
+        "CREATE TABLE t1 PARTITION OF t FOR VALUES IN (1); CREATE TABLE t2 (n int, id int NOT NULL);"
+        "ALTER PUBLICATION cacheservice ADD TABLE t"
+    )
+    follower, everything = follow(USERS + 'tables.t.keys = ["t:{id}"]'), "t:1 t:2 t:3"
+    for statement, expected in {
+        "INSERT INTO t VALUES (1)": "t:1",
+        "ALTER TABLE t ATTACH PARTITION t2 FOR VALUES IN (2)": everything,
+        "UPDATE t SET id = 2": "t:1 t:2",
+        "TRUNCATE t1": everything,
+        "ALTER TABLE t ALTER n TYPE int USING 5": everything,
+        "DROP TABLE t1": everything,
+        "ALTER PUBLICATION cacheservice DROP TABLE t; ALTER PUBLICATION cacheservice ADD TABLE t": everything,
+        "ALTER TABLE t RENAME id TO number": everything,
+        "UPDATE t SET n = 6": everything,
+        "DROP TABLE t": everything,
+        "INSERT INTO users VALUES (1)": "user:1",
+    }.items():
+        assert removed(cache, follower, database, statement, f"{everything} user:1") == expected, statement
+    assert follower.metric("problems") == 1
+
+
+def test_a_commit_waits_until_it_is_visible_and_holds_up_no_other(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    follower = follow()
+    cache.set("user:2", b"old")
+    with invisible_commit(database, "INSERT INTO users VALUES (1)"):
+        committed_at = time.monotonic()
+        database.sql("INSERT INTO users VALUES (2)")
+        wait_until(lambda: cache.get("user:2") is None, "the later commit")
+        assert database.sql("SELECT id FROM users") == [(2,)]
+        cache.set("user:1", b"no such row")
+        follower.tick()
+        follower.tick()
+        assert follower.status.fresh_at < committed_at
+    follower.catch_up()
+    assert cache.get("user:1") is None
+
+
+def test_the_first_flush_waits_for_an_invisible_commit_before_the_slot(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    """The creation of a slot waits for two generations of transactions, and not for a third."""
+
+    def begin(connection: Any) -> str:
+        with connection.cursor() as cursor:
+            cursor.execute("BEGIN; SELECT pg_current_xact_id()")
+            return str(cursor.fetchone()[0])
+
+    def wait_until_awaited(xid: str) -> None:
+        query = "SELECT pid FROM pg_locks WHERE NOT granted AND transactionid = %s"
+        wait_until(lambda: database.sql(query, xid), "the slot to wait")
+
+    with closing(database.connect()) as first, closing(database.connect()) as second:
+        xid = begin(first)
+        follower = follow(wait=False)
+        wait_until_awaited(xid)
+        xid = begin(second)
+        first.close()
+        wait_until_awaited(xid)
+        with invisible_commit(database, "INSERT INTO users VALUES (1)"):
+            second.close()
+            follower.tick()
+            follower.tick()
+            cache.set("user:1", b"no such row")
+    follower.catch_up()
+    assert cache.get("user:1") is None
+
+
+def test_a_rolling_update_flushes_only_newly_mapped_tables(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    old = follow(checkpoint_ttl=60)
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); ALTER PUBLICATION cacheservice ADD TABLE t")
+    cache.set_many({"user:1": b"fresh", "t:1": b"unknown"})
+    for _ in range(2):
+        new = follow(USERS + 'tables.t.keys = ["t:{id}"]', checkpoint_ttl=60)
+        old.close()
+        old = new
+    assert cache.get_many(["user:1", "t:1"]) == {"user:1": b"fresh"}
+    follow('tables.users.keys = ["user:{id}", "user:{id}:name"]')
+    assert cache.get("user:1") is None
+
+
+def test_neither_an_old_checkpoint_nor_another_newcomer_closes_a_gap(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    follow(checkpoint_ttl=60).close()
+    cache.set("user:1", b"old")
+    database.sql("INSERT INTO users VALUES (1)")
+    followers = [follow(wait=False), follow(wait=False)]
+    for follower in followers * 5:
+        follower.tick()
+        assert not follower.status.is_ready
+    cache.invalidate_prefix(CHECKPOINT_PREFIX)
+    followers[0].catch_up()
+    assert cache.get("user:1") is None
+
+
+def test_a_failover_flushes_what_the_standby_never_got(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    with database.standby() as standby:
+        url = f"host=127.0.0.1,127.0.0.1 port={standby.port},{database.port} user=postgres"
+        follower = follow(url=url, checkpoint_ttl=60)
+        standby.kill()
+        database.sql("INSERT INTO users SELECT generate_series(1, 1000)")
+        follower.catch_up()
+        follower.catch_up()  # The checkpoint is now ahead of the standby's WAL.
+        cache.set("user:1", b"a row that will be lost")
+        database.kill()
+        try:
+            standby.start()
+            standby.sql("SELECT pg_promote()")
+            follower.catch_up()
+            assert cache.get("user:1") is None
+            assert (
+                removed(cache, follower, standby, "INSERT INTO users VALUES (2)", "user:1 user:2") == "user:2"
+            )
+        finally:
+            database.start()
+
+
+def test_the_slot_advances_over_the_wal_of_other_tables_and_past_locks(
+    database: Postgres, follow: Follow
+) -> None:
+    follow()
+    with closing(database.connect()) as migration:
+        migration.cursor().execute("BEGIN; LOCK users")
+        [(lsn,)] = database.sql("CREATE TABLE t AS SELECT 1; SELECT pg_current_wal_insert_lsn()")
+        wait_until(lambda: database.sql(f"{SLOTS} WHERE confirmed_flush_lsn >= %s", lsn), "a confirmation")
+
+
+def test_the_slot_is_given_up_while_the_cache_hangs(
+    database: Postgres, node: NodeProcess, cache: SyncClient, follow: Follow
+) -> None:
+    follower = follow(max_lag=1)
+    cache.set("user:2", b"old")
+    node.pause()
+    try:
+        database.sql("INSERT INTO users VALUES (1)")
+        wait_until(lambda: not database.sql(SLOTS) and not follower.status.is_ready, "the slot to be dropped")
+        database.sql("INSERT INTO users VALUES (2)")
+    finally:
+        node.resume()
+    follower.catch_up()
+    assert cache.get("user:2") is None
+
+
+def test_the_server_drops_the_slot_of_a_follower_that_hangs(database: Postgres) -> None:
+    with closing(Stream(connection_parameters(database.url, 1))) as stream:
+        stream.start("cacheservice")
+        wait_until(lambda: not database.sql(SLOTS), "the slot to be dropped")
+
+
+def test_an_open_transaction_cannot_make_the_slot_fill_the_disk(database: Postgres, follow: Follow) -> None:
+    follower = follow(max_wal=100_000)
+    [slot] = database.sql(SLOTS)
+    with closing(database.connect()) as forgotten:
+        forgotten.cursor().execute("BEGIN; INSERT INTO users VALUES (1)")
+        database.sql("CREATE TABLE t AS SELECT generate_series(1, 10000)")
+        wait_until(lambda: slot not in database.sql(SLOTS), "the slot to be dropped")
+    follower.catch_up()
