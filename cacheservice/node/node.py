@@ -21,10 +21,12 @@ from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.forwarder import Forwarder
 from cacheservice.node.listing import Listing
 from cacheservice.node.operations import Change
+from cacheservice.node.outbox.messages import Action, RegionsConfig, RegionTransport, Request, Response
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.handoff import Handoff
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.rebalancing.transfer import HotReplicas, Transfer
+from cacheservice.node.regions.regions import Regions
 from cacheservice.node.replication.invalidations import Invalidations
 from cacheservice.node.replication.repair import HintedHandoff, Reconciliation
 from cacheservice.node.replication.replica import Replica
@@ -55,6 +57,7 @@ class NodeConfig:
     """Maximum rate of the handoff to new owners."""
     max_lease_waiters: int = 1_000
     """Maximum number of callers that wait for values that others are loading."""
+    regions: RegionsConfig | None = None
 
 
 class Node:
@@ -71,6 +74,7 @@ class Node:
         on_settled: Callable[[], object] = lambda: None,
         process: int = 1,
         storage: VoteStorage | None = None,
+        region_transport: RegionTransport | None = None,
     ) -> None:
         """`process` must differ at each start. `storage` is None for a node without a data directory."""
         self.shard = shard
@@ -140,6 +144,25 @@ class Node:
         )
         self.coordinator = Coordinator(shard, ownership, self.router, transport, self.primary, self.forwarder)
         self.lease_waits = self.forwarder.lease_waits
+        self.regions: Regions | None = None
+        if config.regions is not None and config.regions.peers:
+            assert region_transport is not None
+            self.regions = Regions(
+                config.regions,
+                node_id,
+                shard,
+                clock,
+                transport,
+                region_transport,
+                ownership,
+                agreement,
+                self.primary,
+                self.invalidations,
+                lambda: self.reconciliation.is_pending,
+            )
+            self.primary.recorder = self.regions.recorder
+            self.replica.backups = self.regions.custody.backups
+            self.invalidations.in_all_regions = self.regions.fences.invalidate
         self._update_drained()
 
     def now_ms(self) -> int:
@@ -172,6 +195,17 @@ class Node:
         for ack in await resolve(self.primary.commit(self.router.new_budget(timeout_ms, 0), changes)):
             if not isinstance(ack, int):
                 raise NotReady(ack.message)
+
+    async def handle_regions(self, sender: str, request: Request, term: int, timeout_ms: int) -> Response:
+        """See `Regions.handle_member`.
+
+        A node without regions ignores the others' bookkeeping, so that a rolling restart can turn them on.
+        """
+        if self.regions is not None:
+            return await self.regions.handle_member(sender, request, term, timeout_ms)
+        if request.action < Action.HOLD:
+            raise NotReady(f"{self.node_id} has no regions in its settings")
+        return Response()
 
     @property
     def is_settled(self) -> bool:
@@ -241,6 +275,7 @@ class Node:
         has_backlog = (
             replicator.hints
             or self.reconciliation.is_pending
+            or (self.regions is not None and self.regions.custody.has_backlog)
             or not ownership.configuration.members.isdisjoint(self.invalidations.lacking())
             or (replicator.writes_in_flight and not ownership.is_serving())
         )
@@ -270,8 +305,13 @@ class Node:
         lost_ms = ownership.configuration.completions_lost_ms if ownership.joined else 0
         self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
         self.invalidations.term_began(before)
+        has_served = self.reconciliation.served_under.term > 0
         if (diverged_at := self.reconciliation.term_began()) > SEPARATELY_FOUNDED:
             self.invalidations.repeat(diverged_at)
+        if self.regions is not None:
+            self.regions.term_began(
+                before, has_served=has_served, has_diverged=diverged_at > SEPARATELY_FOUNDED
+            )
         self.replicator.term_began(is_unbroken)
         self.replica.term_began(is_new_handoff)
         self.handoff.term_began(before)

@@ -15,6 +15,7 @@ from mypy_extensions import mypyc_attr
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.stored import StoredCollection
+from cacheservice.node.region_rows import Row
 from cacheservice.store import CompressedEntry, Entry, Packed, pack, unpack
 from cacheservice.store.record import Record
 
@@ -489,7 +490,18 @@ CHECK: Final = 2
 class Change:
     """A write as it is sent to replicas: the packed entry, or None if the key was deleted."""
 
-    __slots__ = ("_packed", "completions", "delta", "group", "key", "kind", "lease", "patch", "version")
+    __slots__ = (
+        "_packed",
+        "completions",
+        "delta",
+        "group",
+        "key",
+        "kind",
+        "lease",
+        "patch",
+        "row",
+        "version",
+    )
 
     def __init__(
         self,
@@ -502,7 +514,10 @@ class Change:
         completions: bytes = b"",
         lease: LeaseState | None = None,
         group: GroupMark | None = None,
+        row: Row | None = None,
     ) -> None:
+        self.row = row
+        """Set if other regions have yet to learn of the change."""
         self.group = group
         """Set if the key has an unconfirmed transaction; see unconfirmed.py."""
         self.lease = lease
@@ -539,7 +554,14 @@ class Change:
             self.completions,
             self.lease,
             group,
+            self.row,
         )
+
+    def carry(self, row: Row | None) -> None:
+        """Adds a row of the outbox to the change in both of its forms."""
+        self.row = row
+        if self.delta is not None:
+            self.delta.row = row
 
     def attach(self, completions: bytes) -> None:
         """Adds completion records to the change in both of its forms."""

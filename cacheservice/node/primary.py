@@ -48,6 +48,7 @@ from cacheservice.node.operations import (
     is_read_modify_write,
     keys_of,
 )
+from cacheservice.node.outbox.recorder import Recorder
 from cacheservice.node.replication.replicator import Acks, Replicator
 from cacheservice.node.shard import transactions
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes
@@ -89,6 +90,8 @@ class Primary:
         self._peers = peers
         self._ownership = ownership
         self._replicator = replicator
+        self.recorder: Recorder | None = None
+        """None unless there are other regions."""
         self.time_share = TimeShare()
         self.queued: dict[str, int] = {}
         """By key, the number of transactions that wait for its group. New ones must not overtake them."""
@@ -194,7 +197,12 @@ class Primary:
         alone: Acks = [1] * len(changes)
         acks: MaybeDeferred[Acks] = alone
         if self._ownership.needs_replication:
-            acks = Deferred(self._replicator.replicate(changes, timeout_ms))
+            replicated = self._replicator.replicate(changes, timeout_ms)
+            acks = Deferred(replicated)
+            if self.recorder is not None:
+                replicated.add_done_callback(partial(self.recorder.on_replicated, changes))
+        elif self.recorder is not None:
+            self.recorder.outbox.committed(changes, alone)
         journal = self._shard.journal
         if journal is None:
             return acks
@@ -265,8 +273,13 @@ class Primary:
             return None
         if self._shard.completions.may_be_overtaken(keys, request_ids):
             return None
-        needs_commit = self._ownership.needs_replication or journal is not None
+        recorder = self.recorder
+        needs_commit = self._ownership.needs_replication or journal is not None or recorder is not None
+        if recorder is not None:
+            recorder.begin(keys)
         versions, errors, changes = self._shard.set_many(rows, with_changes=needs_commit)
+        if recorder is not None:
+            recorder.record_many(changes)
         if not changes:
             return Writes(versions, [1 if version else 0 for version in versions], errors)
         budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0)
@@ -317,9 +330,13 @@ class Primary:
                 raise _too_few_replicas(operation, owners, "was not written, since it could only be")
         if shard.journal is not None and isinstance(operation, Write):
             shard.journal.check(key)
+        if self.recorder is not None and isinstance(operation, Write):
+            self.recorder.begin_write(operation)
         result, change = shard.apply(operation)
         if change is None and isinstance(operation, Write):
             shard.block_restore(key)
+        if self.recorder is not None and isinstance(operation, Write):
+            change = self.recorder.record(operation, key, change)
         return result, change
 
     def _transact(
@@ -338,10 +355,17 @@ class Primary:
             if is_behind or self.time_share.wait_ms(operation.key, began) > 0:
                 raise postponed()
             run = self.short_run(operation)
+        if self.recorder is not None:
+            self.recorder.begin(operation.writes)
         try:
-            return transactions.execute(self._shard, self._clock, operation, room, run)
+            result, changes = transactions.execute(self._shard, self._clock, operation, room, run)
         finally:
             self.time_share.record(operation.key, began, self._clock.now_ms())
+        if self.recorder is not None:
+            for change in changes:
+                if change.key in operation.writes:
+                    self.recorder.record(operation, change.key, change)
+        return result, changes
 
     def _apply_read_only(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Executes a read while this node refuses writes; raises `refusal` for other operations.

@@ -134,6 +134,9 @@ class Database:
     def update(self, name: bytes, value: bytes) -> None:
         self.keyspace.update(self.key(name), value)
 
+    def update_counter(self, name: bytes, value: bytes) -> None:
+        self.keyspace.update_counter(self.key(name), value)
+
     def delete(self, name: bytes) -> bool:
         return self.keyspace.delete(self.key(name))
 

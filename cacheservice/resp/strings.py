@@ -187,7 +187,7 @@ def incr(db: Database, args: list[bytes]) -> Reply:
             raise Error("ERR decrement would overflow")
     value = db.get(args[1])
     total = delta if value is None else integer_sum(integer(value), delta)
-    db.update(args[1], b"%d" % total)
+    db.update_counter(args[1], b"%d" % total)
     return total
 
 
@@ -202,7 +202,7 @@ def integer_sum(first: int, second: int) -> int:
 def incrbyfloat(db: Database, args: list[bytes]) -> Reply:
     value = db.get(args[1])
     total = decimal_sum(decimal(b"0" if value is None else value), decimal(args[2]))
-    db.update(args[1], total)
+    db.update_counter(args[1], total)
     return total
 
 

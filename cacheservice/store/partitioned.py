@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from cacheservice.errors import ResourceExhausted
@@ -73,12 +73,16 @@ class PartitionedStore:
     def maintain(self, now: int) -> bool:
         return any(store.maintain(now) for store in self._stores)
 
-    def invalidate_tag(self, tag: str, version: int) -> Iterator[list[RemovedEntry]]:
-        return chain.from_iterable(store.invalidate_tag(tag, version) for store in self._stores)
+    def invalidate_tag(
+        self, tag: str, version: int, is_spared: Callable[[str], bool] | None = None
+    ) -> Iterator[list[RemovedEntry]]:
+        return chain.from_iterable(store.invalidate_tag(tag, version, is_spared) for store in self._stores)
 
-    def invalidate_prefix(self, prefix: str, version: int) -> Iterator[list[RemovedEntry]]:
+    def invalidate_prefix(
+        self, prefix: str, version: int, is_spared: Callable[[str], bool] | None = None
+    ) -> Iterator[list[RemovedEntry]]:
         stores = [self._part(prefix)] if ":" in prefix else self._stores
-        return chain.from_iterable(store.invalidate_prefix(prefix, version) for store in stores)
+        return chain.from_iterable(store.invalidate_prefix(prefix, version, is_spared) for store in stores)
 
     def scan(self, prefix: str, now: int, start: int = 0) -> Iterator[tuple[int, list[FoundEntry]]]:
         for base, store in self._from(start):

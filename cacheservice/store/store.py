@@ -353,23 +353,27 @@ class Store:
             segment.compact()
             yield
 
-    def invalidate_tag(self, tag: str, version: int) -> Iterator[list[RemovedEntry]]:
+    def invalidate_tag(
+        self, tag: str, version: int, is_spared: Callable[[str], bool] | None = None
+    ) -> Iterator[list[RemovedEntry]]:
         """Removes the entries with `tag` whose version is at most `version`, and yields them, from one
         segment per step.
 
         A step costs a look-up, and a deletion for each of up to REMOVALS_PER_STEP entries.
         """
         for segment in self._each_segment():
-            yield from self._invalidate(segment.keys(segment.tags.slots(tag)), version)
+            yield from self._invalidate(segment.keys(segment.tags.slots(tag)), version, is_spared)
 
-    def invalidate_prefix(self, prefix: str, version: int) -> Iterator[list[RemovedEntry]]:
+    def invalidate_prefix(
+        self, prefix: str, version: int, is_spared: Callable[[str], bool] | None = None
+    ) -> Iterator[list[RemovedEntry]]:
         """Removes the entries whose key begins with `prefix` and whose version is at most `version`, and
         yields them.
 
         A step looks at every key of one segment, and removes up to REMOVALS_PER_STEP entries.
         """
         for segment in self._each_segment():
-            yield from self._invalidate(segment.keys(segment.slots_with(prefix)), version)
+            yield from self._invalidate(segment.keys(segment.slots_with(prefix)), version, is_spared)
 
     def scan(self, prefix: str, now: int, start: int = 0) -> Iterator[tuple[int, list[FoundEntry]]]:
         """Yields the entries whose key begins with `prefix` in the order of hashes, from position `start`.
@@ -459,7 +463,11 @@ class Store:
             self._count -= 1
         return slot > 0
 
-    def _invalidate(self, keys: Sequence[str], version: int) -> Iterator[list[RemovedEntry]]:
+    def _invalidate(
+        self, keys: Sequence[str], version: int, is_spared: Callable[[str], bool] | None
+    ) -> Iterator[list[RemovedEntry]]:
+        if is_spared is not None:
+            keys = [key for key in keys if not is_spared(key)]
         for start in range(0, len(keys) or 1, REMOVALS_PER_STEP):
             removed: list[RemovedEntry] = []
             for key in keys[start : start + REMOVALS_PER_STEP]:

@@ -102,6 +102,7 @@ class PeerServiceExchangeRequest(_message.Message):
     AGREE_FIELD_NUMBER: _builtins.int
     HINTS_FIELD_NUMBER: _builtins.int
     OFFER_FIELD_NUMBER: _builtins.int
+    REGIONS_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -171,6 +172,10 @@ class PeerServiceExchangeRequest(_message.Message):
         """Offers writes from the losing side of a partition to their primary. The response is empty. Idempotent."""
 
     @_builtins.property
+    def regions(self) -> Global___MemberRegionRequest:
+        """A part of the replication between regions, in the sender's `term`. Idempotent."""
+
+    @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
@@ -198,16 +203,17 @@ class PeerServiceExchangeRequest(_message.Message):
         agree: Global___AgreeRequest | None = ...,
         hints: Global___HintsRequest | None = ...,
         offer: Global___OfferRequest | None = ...,
+        regions: Global___MemberRegionRequest | None = ...,
         term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -230,6 +236,7 @@ class PeerServiceExchangeResponse(_message.Message):
     OWNED_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     AGREE_FIELD_NUMBER: _builtins.int
+    REGIONS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     TAKES_COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -283,6 +290,10 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `agree`."""
 
     @_builtins.property
+    def regions(self) -> Global___RegionResponse:
+        """The response to `regions`."""
+
+    @_builtins.property
     def error(self) -> _status_pb2.Status:
         """The request failed, and nothing was executed."""
 
@@ -300,16 +311,17 @@ class PeerServiceExchangeResponse(_message.Message):
         owned: _cache_pb2.ExchangeResponse | None = ...,
         topics: Global___TopicsResponse | None = ...,
         agree: _configuration_pb2.NodeStatus | None = ...,
+        regions: Global___RegionResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
@@ -915,6 +927,7 @@ class Copies(_message.Message):
     COMPLETIONS_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
+    REGION_ROWS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of the plain entries."""
@@ -957,6 +970,10 @@ class Copies(_message.Message):
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopyGroup]:
         """The entries that must be stored all or none, in ascending order."""
 
+    @_builtins.property
+    def region_rows(self) -> Global___RegionRows:
+        """For the entries of the whole batch, what other regions have yet to learn of them."""
+
     def __init__(
         self,
         *,
@@ -970,10 +987,11 @@ class Copies(_message.Message):
         completions: _abc.Iterable[_builtins.bytes] | None = ...,
         leases: _abc.Iterable[Global___LeaseCopy] | None = ...,
         groups: _abc.Iterable[Global___CopyGroup] | None = ...,
+        region_rows: Global___RegionRows | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["region_rows", b"region_rows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "region_rows", b"region_rows", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1392,22 +1410,30 @@ class Fence(_message.Message):
     TAG_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    SPARES_LOCAL_FIELD_NUMBER: _builtins.int
+    SPARES_COPIED_FIELD_NUMBER: _builtins.int
     tag: _builtins.str
     """Entries with this tag."""
     prefix: _builtins.str
     """Entries whose key has this prefix; all entries if it is empty."""
     version: _builtins.int
     """The highest version that is invalidated."""
+    spares_local: _builtins.bool
+    """True: it comes from another region, and spares the namespaces with regions = "local"."""
+    spares_copied: _builtins.bool
+    """True, with an empty prefix: it also spares those with regions = "copy"."""
     def __init__(
         self,
         *,
         tag: _builtins.str = ...,
         prefix: _builtins.str = ...,
         version: _builtins.int = ...,
+        spares_local: _builtins.bool = ...,
+        spares_copied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "prefix", b"prefix", "tag", b"tag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "prefix", b"prefix", "tag", b"tag", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "prefix", b"prefix", "spares_copied", b"spares_copied", "spares_local", b"spares_local", "tag", b"tag", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_covers: _TypeAlias = _typing.Literal["tag", "prefix"]  # noqa: Y015
     _WhichOneofArgType_covers: _TypeAlias = _typing.Literal["covers", b"covers"]  # noqa: Y015
@@ -2171,3 +2197,273 @@ class TopicPositions(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TopicPositions: _TypeAlias = TopicPositions  # noqa: Y015
+
+@_typing.final
+class MemberRegionRequest(_message.Message):
+    """A request of replication between regions, from one node of a cluster to another."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___PeerHeader:
+        """The sender and the intended receiver."""
+
+    @_builtins.property
+    def request(self) -> Global___RegionRequest:
+        """The request."""
+
+    def __init__(
+        self,
+        *,
+        header: Global___PeerHeader | None = ...,
+        request: Global___RegionRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "request", b"request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MemberRegionRequest: _TypeAlias = MemberRegionRequest  # noqa: Y015
+
+@_typing.final
+class RegionRequest(_message.Message):
+    """A request of replication between regions; see cacheservice/node/outbox/messages.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ClocksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    REGION_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    CLOCKS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    action: _builtins.int
+    """The number of an `Action` in that file."""
+    region: _builtins.str
+    """The region that the request comes from."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The key, tag, prefix or region of each row; at most 10,000."""
+
+    @_builtins.property
+    def rows(self) -> Global___RegionRows:
+        """The other fields of the rows."""
+
+    @_builtins.property
+    def entries(self) -> Global___Copies:
+        """The entries of some of the rows."""
+
+    @_builtins.property
+    def clocks(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """By process of the receiving cluster: a time on its clock, in milliseconds, before the rows were read."""
+
+    @_builtins.property
+    def cursor(self) -> Global___RegionCursor:
+        """Which entries to pull."""
+
+    def __init__(
+        self,
+        *,
+        action: _builtins.int = ...,
+        region: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        rows: Global___RegionRows | None = ...,
+        entries: Global___Copies | None = ...,
+        clocks: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        cursor: Global___RegionCursor | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "entries", b"entries", "rows", b"rows"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "clocks", b"clocks", "cursor", b"cursor", "entries", b"entries", "names", b"names", "region", b"region", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegionRequest: _TypeAlias = RegionRequest  # noqa: Y015
+
+@_typing.final
+class RegionResponse(_message.Message):
+    """The response to a RegionRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ClocksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REFUSED_FIELD_NUMBER: _builtins.int
+    CLOCKS_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The positions, from 0, of the rows that must be sent again, or whose entries differ."""
+
+    @_builtins.property
+    def clocks(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The time in milliseconds on the clock of each process that took part."""
+
+    @_builtins.property
+    def entries(self) -> Global___Copies:
+        """The pulled entries."""
+
+    @_builtins.property
+    def cursor(self) -> Global___RegionCursor:
+        """Where the next pull continues; absent at the end."""
+
+    def __init__(
+        self,
+        *,
+        refused: _abc.Iterable[_builtins.int] | None = ...,
+        clocks: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        entries: Global___Copies | None = ...,
+        cursor: Global___RegionCursor | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "entries", b"entries"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clocks", b"clocks", "cursor", b"cursor", "entries", b"entries", "refused", b"refused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegionResponse: _TypeAlias = RegionResponse  # noqa: Y015
+
+@_typing.final
+class RegionRows(_message.Message):
+    """Changes that other regions lack, without their names; see cacheservice/node/region_rows.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHAPES_FIELD_NUMBER: _builtins.int
+    INDEXES_FIELD_NUMBER: _builtins.int
+    NUMBERS_FIELD_NUMBER: _builtins.int
+    numbers: _builtins.bytes
+    """For each row: stamp, written, version and serial, each in 8 bytes, the most significant first."""
+    @_builtins.property
+    def shapes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RegionRowShape]:
+        """What several rows have in common."""
+
+    @_builtins.property
+    def indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each name, the position of its row's shape, from 1; 0 if it has no row."""
+
+    def __init__(
+        self,
+        *,
+        shapes: _abc.Iterable[Global___RegionRowShape] | None = ...,
+        indexes: _abc.Iterable[_builtins.int] | None = ...,
+        numbers: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["indexes", b"indexes", "numbers", b"numbers", "shapes", b"shapes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegionRows: _TypeAlias = RegionRows  # noqa: Y015
+
+@_typing.final
+class RegionRowShape(_message.Message):
+    """The kind of a row, and the regions that have it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    KNOWN_FIELD_NUMBER: _builtins.int
+    kind: _builtins.int
+    """The number of a kind in region_rows.py."""
+    @_builtins.property
+    def path(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The regions that the change has passed, its origin first; 1 to 64."""
+
+    @_builtins.property
+    def known(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The regions that have acknowledged it; at most 64."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.int = ...,
+        path: _abc.Iterable[_builtins.str] | None = ...,
+        known: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "known", b"known", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegionRowShape: _TypeAlias = RegionRowShape  # noqa: Y015
+
+@_typing.final
+class RegionCursor(_message.Message):
+    """A position in the entries of a cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PART_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    part: _builtins.int
+    """The pass, from 0. Each includes colder entries than the one before."""
+    node_id: _builtins.str
+    """The node."""
+    position: _builtins.bytes
+    """A segment of its store."""
+    offset: _builtins.int
+    """The number of keys of that segment that are done."""
+    def __init__(
+        self,
+        *,
+        part: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        position: _builtins.bytes = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "offset", b"offset", "part", b"part", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegionCursor: _TypeAlias = RegionCursor  # noqa: Y015

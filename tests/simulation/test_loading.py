@@ -307,7 +307,7 @@ def test_when_loads_fail_all_who_wait_hear_of_it() -> None:
     run(work())
 
 
-@pytest.mark.parametrize("kind", list(FenceKind))
+@pytest.mark.parametrize("kind", [FenceKind.TAG, FenceKind.PREFIX])
 @pytest.mark.parametrize("ahead_ms", [2 * 60_000, 10 * 365 * 24 * HOUR_MS])
 def test_a_clock_that_is_ahead_costs_no_loads_after_an_invalidation(kind: FenceKind, ahead_ms: int) -> None:
     async def work() -> None:

@@ -9,6 +9,7 @@ from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Operation, Result
+from cacheservice.node.outbox.messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Fence
 from cacheservice.node.tasks import resolve
@@ -139,4 +140,9 @@ class DirectTransport:
     async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
         await self._call(
             node_id, timeout_ms, lambda node: node.accept_offers(changes, adds=adds, timeout_ms=timeout_ms)
+        )
+
+    async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:
+        return await self._call(
+            node_id, timeout_ms, lambda node: node.handle_regions(self.node_id, request, term, timeout_ms)
         )

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.operations import Change, Operation, Result
+from cacheservice.node.outbox.messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Fence
 
@@ -121,4 +122,8 @@ class Transport(Protocol):
 
     async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
         """Offers writes from the losing side of a partition to their primary; see `Reconciliation.apply`."""
+        ...
+
+    async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:
+        """Calls `Regions.handle_member` on the node."""
         ...

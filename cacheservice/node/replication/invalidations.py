@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,7 +24,7 @@ from cacheservice.node.deferred import Deferred
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, plain_kind, spares
 
 FENCES_PER_REQUEST = 1_000
 
@@ -57,6 +57,10 @@ class Invalidations:
         agreement: Agreement,
         forward_timeout_ms: int,
     ) -> None:
+        self.in_all_regions: (
+            Callable[[FenceKind, str, int], Coroutine[Any, Any, InvalidationResult]] | None
+        ) = None
+        """`RegionFences.invalidate`; None unless there are other regions."""
         self._forward_timeout_ms = forward_timeout_ms
         self._ownership = ownership
         self._agreement = agreement
@@ -108,6 +112,15 @@ class Invalidations:
         Like a write, it needs all members: raises Unavailable unless each has responded, or was excluded,
         within `timeout_ms`.
         """
+        prefix = pattern if kind is FenceKind.PREFIX else ""
+        if self.in_all_regions is not None and self._shard.namespaces.region_modes(prefix):
+            return self.in_all_regions(kind, pattern, self._clock.now_ms() + timeout_ms)
+        return self.invalidate_here(kind, pattern, timeout_ms)
+
+    def invalidate_here(
+        self, kind: FenceKind, pattern: str, timeout_ms: int
+    ) -> Coroutine[Any, Any, InvalidationResult]:
+        """Like `invalidate`, but no other region learns of it."""
         return self._invalidate(kind, pattern, timeout_ms, self._clock.now_ms() + timeout_ms)
 
     async def _invalidate(
@@ -205,10 +218,14 @@ class Invalidations:
                 self._shard.settling.changed(key)
             return self._ownership.is_primary(key)
 
+        def is_spared(key: str) -> bool:
+            return spares(fence.kind, self._shard.namespaces.of(key).regions)
+
+        plain = Fence(plain_kind(fence.kind), fence.pattern, fence.version)
         try:
-            return await self._sweeps.remove(fence, on_removed)
+            return await self._sweeps.remove(fence, on_removed, None if fence == plain else is_spared)
         finally:
-            self._shard.changes.invalidated(fence)
+            self._shard.changes.invalidated(plain)
 
     def _processes(self) -> dict[str, int]:
         """Returns the other nodes that hold keys, each with its `Seat.process`, or 0 without a seat."""
@@ -236,7 +253,10 @@ class Invalidations:
         """Returns the guarantees of the keys that the fence may cover."""
         prefix = fence.pattern if fence.kind is FenceKind.PREFIX else ""
         namespaces = self._shard.namespaces
-        covered = {namespaces.of(prefix).guarantee} if ":" in prefix else namespaces.guarantees
+        policies = (
+            [namespaces.of(prefix)] if ":" in prefix else [namespaces.default, *namespaces.by_name.values()]
+        )
+        covered = {policy.guarantee for policy in policies if not spares(fence.kind, policy.regions)}
         return self._ownership.configuration.placements.keys() & covered
 
     async def _peer_version(self, node_id: str, above: int, timeout_ms: int) -> int | None:

@@ -11,6 +11,7 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
+from cacheservice.node.outbox.backups import Backups
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.replicator import Replicator
@@ -41,6 +42,8 @@ class Replica:
         """`has_offers` returns `Reconciliation.is_pending`."""
         self.borrowed = Hints()
         """Keys that this node has stored as the fallback for an excluded owner."""
+        self.backups: Backups | None = None
+        """None unless there are other regions."""
         self._node_id = node_id
         self._shard = shard
         self._ownership = ownership
@@ -70,6 +73,8 @@ class Replica:
                     self._spare_replicas.make_room(key, size)
         if ownership.is_minority:
             self._replicator.record_forked(changes)
+        if self.backups is not None:
+            self.backups.record(sender, changes)
         self._shard.unconfirmed.release(sender, changes)
         if any(change.group is not None for change in changes):
             runs = groupby(changes, lambda change: change.group)

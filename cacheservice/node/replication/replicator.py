@@ -155,6 +155,7 @@ class Replicator:
             if is_unbroken and self._ownership.is_primary(change.key):
                 # The key may have been written again since, and that state includes this write.
                 changes[row] = self._shard.confirmation(change.key)
+                changes[row].carry(change.row)
                 if isinstance(write.acks[row], int):
                     write.acks[row] = 1
             else:

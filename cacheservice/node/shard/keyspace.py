@@ -111,6 +111,11 @@ class Keyspace:
         self.check_value_size(len(value))
         self._stage(key, Item("value", self._next_head(key, False), value))
 
+    def update_counter(self, key: str, value: bytes) -> None:
+        """Like `update`. Raises InvalidArgument if another region could replace the counter."""
+        self._shard.namespaces.check_local(key)
+        self.update(key, value)
+
     def check_value_size(self, size: int) -> None:
         """Raises InvalidArgument if a value of `size` bytes would be too large."""
         if size > self.max_value_bytes:

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from zlib import crc32
 
+from cacheservice.errors import InvalidArgument, format_key
+
 
 class JournalMode(IntEnum):
     """When a write becomes durable on the nodes that hold it."""
@@ -153,6 +155,12 @@ class Namespaces:
             or policy.stale_if_error_ms
             for policy in (self.default, *self.by_name.values())
         )
+
+    def check_local(self, key: str) -> None:
+        """Raises InvalidArgument if another region could replace or remove the key."""
+        if self.of(key).regions is not RegionMode.LOCAL:
+            bound = 'in a namespace with regions = "local" for a counter, rate limit or lock'
+            raise InvalidArgument.of("key", bound, format_key(key))
 
     def awaits_disk(self, key: str) -> bool:
         """Whether writes of the key are acknowledged only once they are on the disk."""

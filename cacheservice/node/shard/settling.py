@@ -16,7 +16,7 @@ from xxhash import xxh3_64_intdigest
 from cacheservice.clock import Clock
 from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import Fence, FenceKind, plain_kind
 from cacheservice.store import Entry, Packed, is_collection, is_provisional, ttl_of, unpack, value_start
 
 SLOT_BITS: Final = 18
@@ -62,7 +62,7 @@ class Settling:
         self.invalidations = 0
         self._clock = clock
         self._namespaces = namespaces
-        self._fences = {kind: ChangeTimes() for kind in FenceKind if self.is_on}
+        self._fences = {kind: ChangeTimes() for kind in (FenceKind.TAG, FenceKind.PREFIX) if self.is_on}
         self._prefix_lengths: dict[int, int] = {}
         """By length, when a prefix was last invalidated."""
         self._known_since = clock.now_ms()
@@ -93,8 +93,8 @@ class Settling:
         """Opens the window of a tag or prefix."""
         if self.is_on:
             self.invalidations += 1
-            self._fences[fence.kind].record(fence.pattern, self._clock.now_ms())
-            if fence.kind is FenceKind.PREFIX:
+            self._fences[plain_kind(fence.kind)].record(fence.pattern, self._clock.now_ms())
+            if plain_kind(fence.kind) is FenceKind.PREFIX:
                 self._prefix_lengths[len(fence.pattern)] = self._clock.now_ms()
 
     def term_began(self, is_holder: Callable[[str], bool], *, has_gap: bool) -> None:

@@ -147,7 +147,7 @@ class Shard:
         self.compression = compression or Compression(store, namespaces)
         """Decompresses stored entries. Version, times and tags can be read without it."""
         self.budgets = budgets or Budgets()
-        self.fences = Fences(clock, self.budgets)
+        self.fences = Fences(clock, self.budgets, namespaces)
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
         self.settling = Settling(clock, namespaces)

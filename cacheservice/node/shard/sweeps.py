@@ -12,7 +12,7 @@ from cacheservice.clock import Clock
 from cacheservice.namespace import namespace_of
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.shard.compression import Compression, size_of
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import Fence, FenceKind, plain_kind
 from cacheservice.store import Entry, PartitionedStore, Store, Usage, dead_before, unpack
 from cacheservice.store.entry import value_start
 
@@ -70,15 +70,17 @@ class Sweeps:
         self._usage: Usage = {}
         self._counts_at = 0
 
-    async def remove(self, fence: Fence, counts: Callable[[str], bool]) -> int:
+    async def remove(
+        self, fence: Fence, counts: Callable[[str], bool], is_spared: Callable[[str], bool] | None = None
+    ) -> int:
         """Removes the entries of a tag or prefix invalidation; returns how many satisfy `counts(key)`.
 
         By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
         """
-        if fence.kind is FenceKind.TAG:
-            steps = self._store.invalidate_tag(fence.pattern, fence.version)
+        if plain_kind(fence.kind) is FenceKind.TAG:
+            steps = self._store.invalidate_tag(fence.pattern, fence.version, is_spared)
         else:
-            steps = self._store.invalidate_prefix(fence.pattern, fence.version)
+            steps = self._store.invalidate_prefix(fence.pattern, fence.version, is_spared)
         counted = 0
         for removed in steps:
             counted += sum(counts(key) for key, _ in removed)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
+from cacheservice.node.shard.namespaces import Namespaces, RegionMode
 
 TOMBSTONE_MS = 600_000
 """How long a deletion is remembered; longer than any replicated write can be in flight."""
@@ -143,6 +144,23 @@ FENCE_BYTES = 600
 class FenceKind(IntEnum):
     TAG = 1
     PREFIX = 2
+    SHARED_TAG = 3
+    """From another region, like the next one: spares the namespaces that are local to this region."""
+    SHARED_PREFIX = 4
+    UNCOPIED = 5
+    """Covers all keys of the namespaces with `RegionMode.INVALIDATE`. Its pattern is empty."""
+
+
+def plain_kind(kind: FenceKind) -> FenceKind:
+    """Returns TAG or PREFIX, whichever the pattern of such a fence is."""
+    return FenceKind.TAG if kind in (FenceKind.TAG, FenceKind.SHARED_TAG) else FenceKind.PREFIX
+
+
+def spares(kind: FenceKind, mode: RegionMode) -> bool:
+    """Whether such a fence leaves the namespaces with that mode alone."""
+    if kind is FenceKind.UNCOPIED:
+        return mode is not RegionMode.INVALIDATE
+    return kind is not plain_kind(kind) and mode is RegionMode.LOCAL
 
 
 class Fence(NamedTuple):
@@ -157,7 +175,12 @@ class Fence(NamedTuple):
 class Fences:
     """The tag and prefix invalidations of the last ten minutes, with the highest version for each pattern."""
 
-    def __init__(self, clock: Clock, budgets: Budgets | None = None) -> None:
+    def __init__(
+        self, clock: Clock, budgets: Budgets | None = None, namespaces: Namespaces | None = None
+    ) -> None:
+        self._namespaces = namespaces or Namespaces()
+        self._shared_lengths: set[int] = set()
+        """The prefix lengths of all fences that other regions have ever caused; 0 for a tag."""
         self.forgotten = 0
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
         self._forgotten: dict[tuple[FenceKind, str], int] = {}
@@ -194,6 +217,8 @@ class Fences:
                 self._prefixes[length] = {}
                 self._prefixes = dict(sorted(self._prefixes.items()))
             self._prefixes[length][fence.pattern] = fence.version
+        elif fence.kind is not FenceKind.TAG:
+            self._shared_lengths.add(0 if fence.kind is FenceKind.SHARED_TAG else len(fence.pattern))
         self._expire()
         return True
 
@@ -210,7 +235,15 @@ class Fences:
             highest = max(highest, versions.get(key[:length], 0))
         for tag in tags:
             highest = max(highest, self._found.get((FenceKind.TAG, tag), _NOTHING)[0])
-        return highest
+        return max(highest, self._shared_above(key, tags)) if self._shared_lengths else highest
+
+    def _shared_above(self, key: str, tags: Iterable[str]) -> int:
+        mode = self._namespaces.of(key).regions
+        names = [(FenceKind.SHARED_PREFIX, key[:length]) for length in self._shared_lengths]
+        names += [(FenceKind.SHARED_TAG, tag) for tag in tags]
+        names.append((FenceKind.UNCOPIED, ""))
+        found = [self._found[name][0] for name in names if name in self._found and not spares(name[0], mode)]
+        return max(found, default=0)
 
     def forgotten_for(self, key: str, tags: Sequence[str]) -> int:
         """Returns the highest version of a dropped fence that may have covered this key or its tags, or 0.
@@ -219,7 +252,9 @@ class Fences:
         """
         highest = 0
         for (kind, prefix), version in self._forgotten.items():
-            names = tags if kind is FenceKind.TAG and prefix else (key,)
+            if self._shared_lengths and spares(kind, self._namespaces.of(key).regions):
+                continue
+            names = tags if plain_kind(kind) is FenceKind.TAG and prefix else (key,)
             if version > highest and any(name.startswith(prefix) for name in names):
                 highest = version
         return highest

@@ -36,7 +36,7 @@ from cacheservice.node.operations import (
     Write,
     WriteCollection,
 )
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import Fence, FenceKind, plain_kind
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS
 from cacheservice.resp.transaction import build
@@ -195,15 +195,23 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
 
 
 def fence_to_proto(fence: Fence) -> peer_pb2.Fence:
-    if fence.kind is FenceKind.TAG:
-        return peer_pb2.Fence(tag=fence.pattern, version=fence.version)
-    return peer_pb2.Fence(prefix=fence.pattern, version=fence.version)
+    kind = plain_kind(fence.kind)
+    message = (
+        peer_pb2.Fence(tag=fence.pattern) if kind is FenceKind.TAG else peer_pb2.Fence(prefix=fence.pattern)
+    )
+    message.version = fence.version
+    message.spares_local, message.spares_copied = fence.kind is not kind, fence.kind is FenceKind.UNCOPIED
+    return message
 
 
 def fence_from_proto(fence: peer_pb2.Fence) -> Fence:
     if fence.HasField("tag"):
-        return Fence(FenceKind.TAG, fence.tag, fence.version)
-    return Fence(FenceKind.PREFIX, fence.prefix, fence.version)
+        return Fence(FenceKind.SHARED_TAG if fence.spares_local else FenceKind.TAG, fence.tag, fence.version)
+    if fence.spares_copied:
+        return Fence(FenceKind.UNCOPIED, "", fence.version)
+    return Fence(
+        FenceKind.SHARED_PREFIX if fence.spares_local else FenceKind.PREFIX, fence.prefix, fence.version
+    )
 
 
 def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, bounds: Bounds) -> Operation:

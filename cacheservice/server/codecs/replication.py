@@ -16,8 +16,9 @@ from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark, LeaseState
+from cacheservice.node.region_rows import REMOVAL
 from cacheservice.node.shard.leases import MAX_EARLIER_TOKENS, version_in
-from cacheservice.server.codecs import decode
+from cacheservice.server.codecs import decode, region_rows
 from cacheservice.server.codecs.columns import are_between, are_no_longer, are_plain, dictionaries_in, listed
 from cacheservice.store import (
     CompressedEntry,
@@ -52,7 +53,9 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
     plain: list[Packed] = []
     fresh = dead_before(now + 1)
     entries = Change.whole_entries(changes)
+    has_rows = False
     for position, change in enumerate(changes):
+        has_rows = has_rows or change.row is not None
         if (group := change.group) is not None:
             if not position or changes[position - 1].group is not group:
                 message.groups.add(
@@ -73,6 +76,8 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
             message.other_positions.append(position)
     if any(change.completions for change in changes):
         message.completions.extend([change.completions for change in changes])
+    if has_rows:
+        region_rows.fill(message.region_rows, [change.row for change in changes])
     if not plain:
         return
     values, created, expires = unpack_all_plain(plain)
@@ -103,6 +108,12 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
         change = changes[lease.position]
         if change is not None:
             change.lease = state
+    if batch.HasField("region_rows"):
+        keys = ["" if change is None else change.key for change in changes]
+        for position, carried in enumerate(region_rows.from_proto(batch.region_rows, keys, REMOVAL)):
+            change = changes[position]
+            if change is not None:
+                change.row = carried
     if batch.groups:
         _mark_groups(changes, listed(batch.groups))
     return changes
@@ -322,6 +333,7 @@ class ReplicaCompressor:
                     completions=change.completions,
                     lease=change.lease,
                     group=change.group,
+                    row=change.row,
                 )
                 positions.append(position)
         message.positions.extend(positions)
@@ -411,4 +423,5 @@ class ReplicaDecompressor:
             completions=change.completions,
             lease=change.lease,
             group=change.group,
+            row=change.row,
         )

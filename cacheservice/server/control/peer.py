@@ -19,7 +19,7 @@ from cacheservice.rpc.server import (
     remaining_ms,
 )
 from cacheservice.server.auth.access import Access
-from cacheservice.server.codecs import configuration, decode, replication
+from cacheservice.server.codecs import configuration, decode, regions, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import PeerExchange
@@ -59,6 +59,7 @@ class PeerServicer:
             "agree": self._agree,
             "invalidate": self._invalidate,
             "offer": self._offer,
+            "regions": self._regions,
             "scan": self._scan,
         }
         self.requests = PeerExchange(node, gossip, clock, settings, bounds, gateway, handlers, topics)
@@ -128,6 +129,13 @@ class PeerServicer:
         fences = list(map(peer_codec.fence_from_proto, request.invalidate.fences))
         removed = await self._node.invalidations.apply(fences)
         return _Response(invalidate=peer_pb2.InvalidateResponse(removed=removed))
+
+    async def _regions(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        node, sent = self._node, request.regions
+        self.requests.check(sent.header)
+        asked = regions.request_from_proto(sent.request, node.now_ms(), self.requests.replica_bounds)
+        response = await node.handle_regions(sent.header.from_node, asked, request.term, request.timeout_ms)
+        return _Response(regions=regions.response_to_proto(response, node.now_ms()))
 
     async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.scan.header)

@@ -114,7 +114,7 @@ class PeerExchange:
                     if request.topics.HasField("publish"):
                         _time_left(request, request.timeout_ms)  # Refuses late messages.
                     response = _Response(topics=self._topics(request.topics))
-                case "agree" | "invalidate" | "offer" | "scan" as kind:
+                case "agree" | "invalidate" | "offer" | "regions" | "scan" as kind:
                     deferred = Deferred[_Response](create_task(self._async_handlers[kind](request)))
                     return self._respond(request, deferred, lambda response: response)
                 case _:

@@ -12,7 +12,8 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.latency import OWNERS, REPLICAS, WaitingFor
 from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change, Operation, Result
+from cacheservice.node.operations import Change, Operation, Result, bytes_in
+from cacheservice.node.outbox.messages import Request, Response
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 from cacheservice.node.pubsub.transport import Interest
 from cacheservice.node.shard.columns import Reads, Row, Writes
@@ -21,6 +22,7 @@ from cacheservice.node.shard.tombstones import Fence
 from cacheservice.server.codecs import columns as column_codec
 from cacheservice.server.codecs import configuration, replication
 from cacheservice.server.codecs import peer as peer_codec
+from cacheservice.server.codecs import regions as region_codec
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers.channels import PeerChannels
@@ -41,6 +43,7 @@ FORWARDS = "forwards"
 REPLICATION = "copies"
 HANDOFF = "handoff"
 AGREEMENT = "agreement"
+REGIONS = "regions"
 TOPICS = "topics"
 """Traffic classes, each of which has a stream of its own per peer.
 
@@ -220,6 +223,20 @@ class GrpcTransport:
         await self._call_or_unreachable(
             node_id, PeerRequest("", list(changes), 0, timeout_ms, to_request, _no_rows)
         )
+
+    async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:
+        def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
+            message = region_codec.request_to_proto(request, self._clock.now_ms())
+            sent = peer_pb2.MemberRegionRequest(header=self._headers.to(node_id), request=message)
+            return peer_pb2.PeerServiceExchangeRequest(term=term, regions=sent)
+
+        size = bytes_in(request.entries)
+        call = PeerRequest("", [], size, timeout_ms, to_request, lambda response: [response.regions])
+        [response] = await self._call_or_unreachable(node_id, call, REGIONS)
+        try:
+            return region_codec.response_from_proto(response, self._clock.now_ms(), self._bounds)
+        except CacheServiceError as error:
+            raise PeerUnreachable(node_id, error.message, maybe_executed=True) from None
 
     async def next_version(self, node_id: str, *, above: int = 0, timeout_ms: int) -> int:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:

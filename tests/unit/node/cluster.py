@@ -14,6 +14,7 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Operation, Result, Set, SetResult
+from cacheservice.node.outbox.messages import RegionTransport
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -45,7 +46,7 @@ class Cluster:
         ring: Ring = RING,
         namespaces: Namespaces = NO_NAMESPACES,
         max_bytes: int = 1 << 16,
-        **config: int,
+        **config: Any,
     ) -> None:
         """`config` has fields of `NodeConfig`."""
         self.clock = LoopClock()
@@ -56,6 +57,7 @@ class Cluster:
         self.mute: set[str] = set()
         """Nodes whose responses are lost."""
         self.response_ms = 0
+        self.region_transport: RegionTransport | None = None
         self.requests: list[Request] = []
         self.reported: list[str] = []
         """The peers whose failures were reported to gossip."""
@@ -85,9 +87,12 @@ class Cluster:
             ClusterView(Ring(())),
             self.reported.append,
             process=process,
+            region_transport=self.region_transport,
         )
         loops = node.agreement.run(), node.run_hinted_handoff(), node.handoff.run()
         self._tasks[name] = [asyncio.create_task(each) for each in loops]
+        if node.regions is not None:
+            self._tasks[name].append(asyncio.create_task(node.regions.run()))
         self.gossip()
         return node
 

@@ -112,7 +112,7 @@ def test_a_deleted_value_stays_deleted_however_much_another_application_deletes(
     assert not shard.holds("shop:1")
 
 
-@pytest.mark.parametrize("kind", FenceKind)
+@pytest.mark.parametrize("kind", [FenceKind.TAG, FenceKind.PREFIX])
 def test_fences_of_one_application_neither_displace_others_nor_void_their_loads(
     shard: Shard, kind: FenceKind
 ) -> None:

@@ -58,7 +58,10 @@ ENTRIES = st.builds(
 )
 REMOVALS = st.integers(1, 1_000)
 FENCES = st.builds(
-    Fence, st.sampled_from(FenceKind), st.sampled_from(["red", "gr", "b"]), st.integers(1, 1_000)
+    Fence,
+    st.sampled_from([FenceKind.TAG, FenceKind.PREFIX]),
+    st.sampled_from(["red", "gr", "b"]),
+    st.integers(1, 1_000),
 )
 
 

@@ -34,7 +34,7 @@ def at() -> Fixture:
     return Fixture()
 
 
-@pytest.mark.parametrize("kind", list(FenceKind))
+@pytest.mark.parametrize("kind", [FenceKind.TAG, FenceKind.PREFIX])
 def test_what_was_invalidated_during_a_load_longer_than_fences_last_is_refused(
     at: Fixture, kind: FenceKind
 ) -> None:

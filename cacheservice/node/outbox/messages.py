@@ -8,7 +8,7 @@ from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 from cacheservice.node.operations import Change
-from cacheservice.node.regions.rows import Row
+from cacheservice.node.region_rows import Row
 
 TIMEOUT_MS = 10_000
 """Time after which a request between regions is given up, and its values are no longer accepted."""
@@ -23,7 +23,7 @@ class RegionsConfig:
 
     name: str
     peers: tuple[str, ...]
-    queue_bytes: int = 64 << 20
+    queue_bytes: int = 16 << 20
     """Memory limit of a node's outbox."""
     warm_bytes_per_second: int = 8 << 20
     """Maximum rate at which the cluster pulls entries from its peers."""
@@ -41,7 +41,7 @@ class Action(IntEnum):
     FILL = 4
     """Store pulled entries, where their keys have none."""
     HOLD = 5
-    """Let no value travel that these rows cover, because they are about to be applied."""
+    """Let no value travel that these rows cover, for `serial` ms. Refuse gaps until they are repaired."""
     SHARE = 6
     """Add the rows to the outbox."""
     TRIM = 7

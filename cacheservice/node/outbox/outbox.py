@@ -1,0 +1,305 @@
+"""The rows that other regions lack, and for a while those that they have acknowledged.
+
+A node's outbox has the rows of the keys whose primary it is, and all rows of the other kinds.
+"""
+
+from __future__ import annotations
+
+from asyncio import Event
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from mypy_extensions import mypyc_attr
+
+from cacheservice.clock import Clock
+from cacheservice.node.budgets import text_bytes
+from cacheservice.node.operations import Change
+from cacheservice.node.outbox.messages import TIMEOUT_MS, PeerStatus, RegionsConfig
+from cacheservice.node.region_rows import GAP, PREFIX, REMOVAL, TAG, VALUE, WARMING, Row
+
+SLOT_BYTES: Final = 500
+"""Approximate size of a row with its slot and its places in the queues, without its name."""
+MIN_LINGERING_BYTES: Final = 1 << 20
+PENDING: Final = 1 << 60
+"""The time of an acknowledgement that has not come yet."""
+UNNEEDED: Final = -PENDING
+"""The time of an acknowledgement that nobody waits for."""
+
+
+@mypyc_attr(acyclic=True)
+class Slot:
+    """The latest row of one kind and name. Removals from different regions have separate slots."""
+
+    __slots__ = ("acked_at", "is_committed", "lingers", "row", "size")
+
+    def __init__(self, row: Row, peers: int, lingers: bool) -> None:
+        self.row = row
+        self.acked_at = [UNNEEDED] * peers
+        """By `Peer.index`, when this node learned that the region has applied the row."""
+        self.is_committed = False
+        self.lingers = lingers
+        self.size = SLOT_BYTES + text_bytes(row.name)
+
+
+class Queue:
+    """The slots that are to be sent next, in order."""
+
+    def __init__(self) -> None:
+        self.slots: dict[Slot, None] = {}
+        self.filled = Event()
+
+    def add(self, slot: Slot) -> None:
+        if not self.slots:
+            self.filled.set()
+        self.slots[slot] = None
+
+
+class Peer:
+    """What another region lacks."""
+
+    def __init__(self, name: str, index: int) -> None:
+        self.name = name
+        self.index = index
+        self.pending: dict[Slot, int] = {}
+        """Since when it has lacked each slot. Those of keys are ordered by `Row.serial`."""
+        self.size = 0
+        self.keys = Queue()
+        self.others = Queue()
+        self.losses = 0
+        """How often rows were lost since the last GAP row reached all nodes."""
+        self.status = PeerStatus(name)
+
+    def queue(self, slot: Slot) -> None:
+        """Has the slot's row sent, unless the region has it."""
+        if slot.acked_at[self.index] == PENDING and slot.row.kind != WARMING:
+            (self.keys if slot.row.kind < TAG else self.others).add(slot)
+
+
+class Outbox:
+    """Pending rows take at most `queue_bytes`, and acknowledged ones half as much."""
+
+    def __init__(self, config: RegionsConfig, clock: Clock) -> None:
+        self.region = config.name
+        self.here: tuple[str, ...] = (config.name,)
+        """The path of a change that is made in this region."""
+        self.peers = [Peer(name, index) for index, name in enumerate(config.peers)]
+        self.by_name = {peer.name: peer for peer in self.peers}
+        self.values: dict[str, Slot] = {}
+        self.horizon = clock.now_ms()
+        """A value that was read until this time may have crossed a row that this node does not have."""
+        self.unshared: dict[Slot, None] = {}
+        """The slots whose present state other nodes of this cluster need."""
+        self.changed = Event()
+        """Set when there is something to tell these nodes."""
+        self.size = 0
+        self.replicated = 0
+        """Number of rows that were sent to replicas."""
+        self._clock = clock
+        self._max_bytes = config.queue_bytes
+        self._tables: list[dict[str, dict[str, Slot]]] = [{} for _ in range(WARMING + 1)]
+        """The slots by kind, origin and name."""
+        self._tables[VALUE][""] = self.values
+        self._lingering: dict[Slot, int] = {}
+        self._lingering_bytes = 0
+        self._max_lingering_bytes = max(MIN_LINGERING_BYTES, config.queue_bytes // 2)
+        self._holds: list[dict[str, dict[int, int]]] = [{} for _ in range(PREFIX + 1)]
+        """When each invalidation in progress expires, by kind, name and `Row.version`."""
+
+    def find(self, kind: int, name: str, origin: str) -> Slot | None:
+        table = self.values if kind == VALUE else self._tables[kind].get(origin)
+        return None if table is None else table.get(name)
+
+    def slot_of(self, row: Row) -> Slot | None:
+        return self.find(row.kind, row.name, row.path[0])
+
+    def slots(self) -> list[Slot]:
+        return [slot for tables in self._tables for table in tables.values() for slot in table.values()]
+
+    def add(self, row: Row, now: int, lingers: bool = True) -> Slot:
+        """Puts the row in place of its predecessor. It is not sent before `queue` or `committed`."""
+        table = self._table(row)
+        slot = table.get(row.name)
+        if slot is None:
+            slot = table[row.name] = Slot(row, len(self.peers), lingers)
+        else:
+            self._uncount(slot)
+            slot.row, slot.is_committed = row, False
+        self.size += slot.size
+        is_addressed = row.kind >= GAP and len(row.path) == 1
+        for peer in self.peers:
+            if is_addressed and peer.name != row.name:
+                self._release(peer, slot, UNNEEDED)
+            elif peer.name in row.path or peer.name in row.known:
+                self._release(peer, slot, now)
+            elif slot.acked_at[peer.index] == PENDING:
+                peer.pending[slot] = peer.pending.pop(slot)
+            else:
+                slot.acked_at[peer.index], peer.pending[slot] = PENDING, now
+                peer.size += slot.size
+        self._settle(slot, now)
+        if self.size > self._max_bytes and row.kind < GAP:
+            self._overflow(now)
+        return slot
+
+    def queue(self, slot: Slot) -> None:
+        for peer in self.peers:
+            peer.queue(slot)
+
+    def committed(self, changes: Sequence[Change], acks: Sequence[object]) -> None:
+        """Queues the rows of changes whose replication has ended. `acks` is its result."""
+        for position, change in enumerate(changes):
+            row = change.row
+            if row is None:
+                continue
+            self.replicated += 1
+            slot = self.slot_of(row)
+            if slot is not None:
+                if not isinstance(acks[position], int):
+                    self.share(slot)
+                elif slot.row is row:
+                    slot.is_committed = True
+                self.queue(slot)
+
+    def acknowledge(self, peer: Peer, slot: Slot, now: int) -> None:
+        if slot.acked_at[peer.index] == PENDING:
+            self._release(peer, slot, now)
+            self._settle(slot, now)
+
+    def acknowledge_all(self, regions: Sequence[str], slot: Slot, now: int) -> None:
+        for peer in self.peers:
+            if peer.name in regions:
+                self.acknowledge(peer, slot, now)
+
+    def is_pending(self, slot: Slot) -> bool:
+        return any(time == PENDING for time in slot.acked_at)
+
+    def known(self, slot: Slot) -> tuple[str, ...]:
+        """Returns the regions that have acknowledged the slot's row."""
+        return tuple([peer.name for peer in self.peers if UNNEEDED < slot.acked_at[peer.index] < PENDING])
+
+    def share(self, slot: Slot) -> None:
+        self.unshared[slot] = None
+        self.changed.set()
+
+    def lose(self, peers: Sequence[Peer]) -> None:
+        """Records that these regions may lack changes for which there is no row."""
+        for peer in peers:
+            peer.losses += 1
+        self.changed.set()
+
+    def remove(self, slot: Slot) -> None:
+        """Forgets a slot. The caller must raise the `horizon` if the slot lingers."""
+        self._uncount(slot)
+        for peer in self.peers:
+            self._release(peer, slot, UNNEEDED)
+        if self.unshared:
+            self.unshared.pop(slot, None)
+        del self._table(slot.row)[slot.row.name]
+
+    def oldest_serial(self, peer: Peer) -> int:
+        """Returns the lowest serial of the rows of keys that the region lacks; 0 if there are none."""
+        for slot in peer.pending:
+            if slot.row.kind < TAG:
+                return slot.row.serial
+        return 0
+
+    def cleared_at(self, peer: Peer, key: str, tags: Sequence[str]) -> int:
+        """Returns since when the region has had all removals that cover an entry; PENDING if it lacks one."""
+        latest, index = UNNEEDED, peer.index
+        for table in self._tables[REMOVAL].values():
+            if key in table:
+                latest = max(latest, table[key].acked_at[index])
+        for tag in tags:
+            if tag in self._holds[TAG]:
+                return PENDING
+            for table in self._tables[TAG].values():
+                if tag in table:
+                    latest = max(latest, table[tag].acked_at[index])
+        for table in self._tables[PREFIX].values():
+            for prefix in _prefixes_of(key, table):
+                latest = max(latest, table[prefix].acked_at[index])
+        return PENDING if self._holds[PREFIX] and _prefixes_of(key, self._holds[PREFIX]) else latest
+
+    def compared_at(self, peer: Peer) -> int:
+        """Returns since when the region has had all gaps; PENDING if it lacks one."""
+        gaps = [slot.acked_at[peer.index] for table in self._tables[GAP].values() for slot in table.values()]
+        return PENDING if peer.losses else max(gaps, default=UNNEEDED)
+
+    def hold(self, row: Row, until: int) -> None:
+        """Counts an invalidation as pending for all regions, until that time or `end_hold`."""
+        self._holds[row.kind].setdefault(row.name, {})[row.version] = until
+
+    def end_hold(self, kind: int, name: str, version: int) -> bool:
+        """Returns whether there was such a hold."""
+        held = self._holds[kind].get(name)
+        if held is None or held.pop(version, None) is None:
+            return False
+        if not held:
+            del self._holds[kind][name]
+        return True
+
+    def expire(self) -> None:
+        """Ends the holds that are due, and forgets the rows that no message in flight can cross."""
+        now = self._clock.now_ms()
+        self._forget(now - TIMEOUT_MS, self._max_lingering_bytes)
+        for kind in (TAG, PREFIX):
+            for name, held in list(self._holds[kind].items()):
+                for version, until in list(held.items()):
+                    if until <= now:
+                        self.end_hold(kind, name, version)
+
+    def _table(self, row: Row) -> dict[str, Slot]:
+        return self.values if row.kind == VALUE else self._tables[row.kind].setdefault(row.path[0], {})
+
+    def _uncount(self, slot: Slot) -> None:
+        if self._lingering.pop(slot, None) is None:
+            self.size -= slot.size
+        else:
+            self._lingering_bytes -= slot.size
+
+    def _release(self, peer: Peer, slot: Slot, acked_at: int) -> None:
+        if slot.acked_at[peer.index] == PENDING:
+            del peer.pending[slot]
+            peer.size -= slot.size
+            (peer.keys if slot.row.kind < TAG else peer.others).slots.pop(slot, None)
+        slot.acked_at[peer.index] = acked_at
+
+    def _settle(self, slot: Slot, now: int) -> None:
+        if self.is_pending(slot):
+            return
+        if not slot.lingers:
+            self.remove(slot)
+            return
+        self.size -= slot.size
+        self._lingering[slot] = now
+        self._lingering_bytes += slot.size
+        if self._lingering_bytes > self._max_lingering_bytes:
+            self._forget(UNNEEDED, self._max_lingering_bytes * 63 // 64)
+
+    def _forget(self, until: int, max_bytes: int) -> None:
+        excess = self._lingering_bytes - max_bytes
+        oldest: list[Slot] = []
+        for slot, settled_at in self._lingering.items():
+            if settled_at > until and excess <= 0:
+                break
+            oldest.append(slot)
+            excess -= slot.size
+            self.horizon = max(self.horizon, settled_at)
+        for slot in oldest:
+            self.remove(slot)
+
+    def _overflow(self, now: int) -> None:
+        """Replaces rows by gaps, first for the region that is furthest behind."""
+        for peer in sorted(self.peers, key=lambda each: -each.size):
+            slots = [slot for slot in peer.pending if slot.row.kind < GAP]
+            if slots and self.size > self._max_bytes:
+                self.lose([peer])
+                for slot in slots:
+                    self._release(peer, slot, UNNEEDED)
+                    self._settle(slot, now)
+
+
+def _prefixes_of(key: str, prefixes: Collection[str]) -> list[str]:
+    if len(prefixes) <= len(key):
+        return [prefix for prefix in prefixes if key.startswith(prefix)]
+    return [key[:end] for end in range(len(key) + 1) if key[:end] in prefixes]

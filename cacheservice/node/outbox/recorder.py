@@ -1,0 +1,111 @@
+"""Decides which writes of clients travel to other regions, and adds their rows to the outbox."""
+
+from __future__ import annotations
+
+from asyncio import Future
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from cacheservice.clock import Clock
+from cacheservice.node.operations import (
+    WRITE,
+    Change,
+    Increment,
+    RateLimit,
+    Set,
+    Transaction,
+    Write,
+    WriteCollection,
+)
+from cacheservice.node.outbox.outbox import Outbox
+from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.shard.leases import version_in
+from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Freshness, freshness, is_absent, is_collection
+
+
+class Recorder:
+    """The primary calls `begin` before it writes, and `record` or `record_many` before it commits."""
+
+    def __init__(self, shard: Shard, clock: Clock, outbox: Outbox) -> None:
+        self.outbox = outbox
+        self._shard = shard
+        self._clock = clock
+        self._namespaces = shard.namespaces
+        self._any_load_wait = shard.namespaces.any_load_wait
+        self._version_before = 0
+        self._loading: set[str] = set()
+        """The keys whose next plain write is a load, by a caller that knows nothing of leases."""
+
+    def begin(self, keys: Collection[str]) -> None:
+        shard = self._shard
+        self._version_before = shard.latest_version
+        if self._any_load_wait:
+            policy = self._namespaces.of
+            self._loading = {key for key in keys if policy(key).load_wait_ms and shard.leases.is_held(key)}
+
+    def begin_write(self, operation: Write) -> None:
+        """Like `begin`. Raises InvalidArgument for a counter, rate limit or lock that would travel."""
+        if isinstance(operation, (Increment, RateLimit)) or (
+            isinstance(operation, Set) and operation.exact_ttl
+        ):
+            self._namespaces.check_local(operation.key)
+        self.begin((operation.key,))
+
+    def record_many(self, changes: list[Change]) -> None:
+        """Records plain writes."""
+        now = self._clock.now_ms()
+        for change in changes:
+            self._stored(change, self._is_implicit_load(change), now)
+
+    def record(self, operation: Write, key: str, change: Change | None) -> Change | None:
+        """Records what the operation has done to one of its keys. Returns the change to commit."""
+        mode, now = self._namespaces.of(key).regions, self._clock.now_ms()
+        if mode is RegionMode.LOCAL:
+            return change
+        if isinstance(operation, (Set, WriteCollection)) and operation.lease_token:
+            if change is not None and change.version == version_in(operation.lease_token):
+                self._stored(change, True, now)
+            return change
+        is_new = change is not None and change.kind == WRITE and change.version > self._version_before
+        entry = self._shard.store.peek(key, now)
+        if entry is not None and freshness(entry, now) is Freshness.FRESH:
+            if change is not None and is_new:
+                is_set = isinstance(operation, (Set, Transaction)) and not is_collection(entry)
+                self._stored(change, is_set and self._is_implicit_load(change), now)
+                return change
+            may_differ = is_absent(entry) or (mode is RegionMode.INVALIDATE and is_collection(entry))
+            if not may_differ:
+                return change
+        # A write that found nothing to change here may still outdate the entry in another region.
+        change = change or self._shard.confirmation(key)
+        self._add(change, REMOVAL, self._shard.next_version(), mode, now)
+        return change
+
+    def on_replicated(self, changes: Sequence[Change], acks: Future[Any]) -> None:
+        self.outbox.committed(changes, [None] * len(changes) if acks.cancelled() else acks.result())
+
+    def _is_implicit_load(self, change: Change) -> bool:
+        if not (self._any_load_wait and change.key in self._loading):
+            return False
+        self._loading.remove(change.key)
+        return True
+
+    def _stored(self, change: Change, is_load: bool, now: int) -> None:
+        mode = self._namespaces.of(change.key).regions
+        if mode is RegionMode.INVALIDATE and not is_load:
+            self._add(change, REMOVAL, change.version, mode, now)
+        elif mode is RegionMode.COPY and not is_load:
+            self._add(change, VALUE, change.version, mode, now)
+        elif mode is RegionMode.COPY:
+            outbox, stamp = self.outbox, self._shard.next_version()
+            slot = outbox.values.get(change.key)
+            written = 0 if slot is None else slot.row.written
+            change.carry(row := Row(VALUE, change.key, stamp, written, outbox.here, change.version, stamp))
+            outbox.add(row, now)
+
+    def _add(self, change: Change, kind: int, stamp: int, mode: RegionMode, now: int) -> None:
+        row = Row(kind, change.key, stamp, stamp, self.outbox.here, stamp, self._shard.latest_version)
+        change.carry(row)
+        self.outbox.add(row, now, mode is RegionMode.COPY)

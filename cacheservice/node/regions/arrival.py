@@ -1,0 +1,167 @@
+"""Applies another region's rows on the primary of their keys. These are all rules for conflicts:
+
+1. A removal always applies.
+2. A value replaces this region's row if it outranks that row, or if its sender had applied that row.
+3. A value is stored only if its sender had applied all removals and gaps that cover it.
+
+"Had applied" means that the acknowledgement was here before the value was read, by this node's clock. A value
+that fails rule 2 or 3 is refused. Its sender reads it again later, when it has applied what it lacked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cacheservice.errors import ResourceExhausted
+from cacheservice.node.operations import Change
+from cacheservice.node.outbox.messages import TIMEOUT_MS
+from cacheservice.node.outbox.outbox import PENDING, Outbox, Peer, Slot
+from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Packed, pack, tags_of, unpack
+
+
+def is_repetition(row: Row, known: Row) -> bool:
+    """Whether a removal was applied before. Its origin is believed even if its clock has gone back."""
+    return row.stamp == known.stamp or (row.stamp < known.stamp and len(row.path) > 1)
+
+
+def removal(shard: Shard, key: str, now: int) -> Change:
+    """Deletes the key like a client, and returns the change to commit."""
+    version = shard.next_version()
+    shard.remove(key, version)
+    return Change(key, version, None, completions=shard.completions.unchanged(key, now))
+
+
+class Arrival:
+    """The application of one message, which was read at `read_at` or later."""
+
+    def __init__(
+        self, shard: Shard, outbox: Outbox, peer: Peer, read_at: int, now: int, is_suspect: bool
+    ) -> None:
+        """`is_suspect`: this node is comparing its entries because of a gap that the sender may lack."""
+        self.changes: list[Change] = []
+        self.positions: list[int] = []
+        """The position of the row that caused each change."""
+        self.refused: list[int] = []
+        self._shard = shard
+        self._outbox = outbox
+        self._peer = peer
+        self._read_at = read_at
+        self._now = now
+        self._compared_at = PENDING if is_suspect else outbox.compared_at(peer)
+        self._position = 0
+        self._sent_path: tuple[str, ...] = ()
+        self._path: tuple[str, ...] = ()
+
+    def apply(self, rows: Sequence[Row], entries: Sequence[Change], is_fill: bool) -> None:
+        values = {change.key: change.packed for change in entries}
+        mismatched = 0
+        for position, row in enumerate(rows):
+            self._position = position
+            mode = self._shard.namespaces.of(row.name).regions
+            if mode is not RegionMode.COPY:
+                mismatched += mode is RegionMode.LOCAL or row.kind == VALUE
+                if mode is RegionMode.INVALIDATE and not is_fill:
+                    self._commit(removal(self._shard, row.name, self._now))
+            elif row.kind == REMOVAL:
+                self._remove(row)
+            elif not self._is_timely():
+                self.refused.append(position)
+            elif is_fill:
+                self._fill(row, values.get(row.name))
+            else:
+                self._replace(row, values.get(row.name))
+        self._peer.status.mismatched += mismatched
+
+    def _is_timely(self) -> bool:
+        return max(self._outbox.horizon, self._now - TIMEOUT_MS) < self._read_at <= self._now
+
+    def _had_applied(self, slot: Slot, regions: tuple[str, ...]) -> bool:
+        peers = self._outbox.peers
+        return all(slot.acked_at[peer.index] < self._read_at for peer in peers if peer.name in regions)
+
+    def _crosses_removal(self, key: str, packed: Packed) -> bool:
+        cleared_at = self._outbox.cleared_at(self._peer, key, tags_of(packed))
+        return max(cleared_at, self._compared_at) >= self._read_at
+
+    def _remove(self, row: Row) -> None:
+        slot = self._outbox.slot_of(row)
+        if slot is not None and is_repetition(row, slot.row):
+            self._repeat(row, slot, None)
+        else:
+            stamp = row.stamp if slot is None else max(row.stamp, slot.row.stamp)
+            self._shard.version_above(stamp)
+            self._relay(row, stamp, stamp, removal(self._shard, row.name, self._now))
+
+    def _replace(self, row: Row, packed: Packed | None) -> None:
+        key, slot = row.name, self._outbox.values.get(row.name)
+        is_known = slot is not None and row.is_same(slot.row)
+        if not (slot is None or is_known or row.outranks(slot.row) or self._had_applied(slot, row.path)):
+            self.refused.append(self._position)
+            return
+        if packed is not None and self._crosses_removal(key, packed):
+            packed = None
+            # A comparison takes long. If the value waited for it, its sender's outbox would overflow in turn.
+            if self._compared_at != PENDING:
+                self.refused.append(self._position)
+        if slot is not None and is_known:
+            self._repeat(row, slot, None if self._shard.holds(key) else self._store(row, packed, False))
+            return
+        change = self._store(row, packed, False)
+        if change is None:
+            self._shard.version_above(row.stamp)
+            change = removal(self._shard, key, self._now)
+        self._relay(
+            row, row.stamp, row.written if slot is None else max(row.written, slot.row.written), change
+        )
+
+    def _fill(self, row: Row, packed: Packed | None) -> None:
+        key, slot = row.name, self._outbox.values.get(row.name)
+        if packed is None or self._shard.holds(key) or not self._shard.store.has_room(key, len(packed)):
+            return
+        if self._crosses_removal(key, packed) or not (slot is None or self._had_applied(slot, row.path)):
+            return
+        change = self._store(row, packed, True)
+        if change is not None:
+            self._peer.status.warmed += 1
+            self._commit(change)
+
+    def _store(self, row: Row, packed: Packed | None, cold: bool) -> Change | None:
+        """Stores the entry under a version of this cluster. Returns None if it is dead or does not fit."""
+        if packed is None:
+            return None
+        shard, key, entry, transit_ms = self._shard, row.name, unpack(packed), self._now - self._read_at
+        entry.version = shard.version_above(row.stamp)
+        entry.created -= transit_ms
+        if entry.expires:
+            entry.expires = max(1, entry.expires - transit_ms)
+        if entry.expires and entry.expires + entry.kept_ms <= self._now:
+            return None
+        packed = pack(entry)
+        try:
+            shard.check_write(key, packed)
+            stored = shard.put(key, entry.version, packed, cold)
+        except ResourceExhausted:
+            return None
+        return Change(key, entry.version, stored, completions=shard.completions.unchanged(key, self._now))
+
+    def _repeat(self, row: Row, slot: Slot, change: Change | None) -> None:
+        """Handles a row that has arrived before. It is acknowledged only once the replicas have it."""
+        if row.stamp == slot.row.stamp:
+            self._outbox.acknowledge_all(row.path, slot, self._now)
+        if change is not None or not slot.is_committed:
+            self._commit(change or self._shard.confirmation(row.name), slot)
+
+    def _relay(self, row: Row, stamp: int, written: int, change: Change) -> None:
+        if row.path is not self._sent_path:
+            self._sent_path, self._path = row.path, row.path + self._outbox.here
+        own = Row(row.kind, row.name, stamp, written, self._path, change.version, change.version)
+        self._commit(change, self._outbox.add(own, self._now))
+
+    def _commit(self, change: Change, slot: Slot | None = None) -> None:
+        if slot is not None and self._outbox.is_pending(slot):
+            change.carry(slot.row)
+        self.changes.append(change)
+        self.positions.append(self._position)

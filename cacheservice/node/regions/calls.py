@@ -1,0 +1,122 @@
+"""Requests to the members of this cluster, and to other regions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.outbox.messages import TIMEOUT_MS, RegionTransport, Request, Response
+from cacheservice.node.outbox.outbox import Peer
+from cacheservice.remote_clock import MAX_DRIFT
+
+RETRY_SECONDS = 1.0
+MEMBER_TIMEOUT_MS = 2_000
+CLOCK_MS = 600_000
+"""Time after which the clock of a process that has taken no part in any response is forgotten."""
+
+
+class Members:
+    """Calls the members of the current term, this node included."""
+
+    def __init__(
+        self,
+        node_id: str,
+        ownership: Ownership,
+        transport: Transport,
+        handle: Callable[[str, Request, int, int], Awaitable[Response]],
+    ) -> None:
+        """`handle` is `Regions.handle_member`."""
+        self.node_id = node_id
+        self.ownership = ownership
+        self._transport = transport
+        self._handle = handle
+
+    def all(self) -> list[str]:
+        return sorted(self.ownership.configuration.members)
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node does the work that belongs to no key."""
+        return self.ownership.is_serving() and self.all()[:1] == [self.node_id]
+
+    async def call(self, node_id: str, request: Request, term: int, timeout_ms: int = 0) -> Response:
+        """Raises PeerUnreachable if the node does not respond, refuses, or is in another term."""
+        timeout_ms = timeout_ms or MEMBER_TIMEOUT_MS
+        if node_id != self.node_id:
+            return await self._transport.regions(node_id, request, term=term, timeout_ms=timeout_ms)
+        try:
+            return await self._handle(node_id, request, term, timeout_ms)
+        except CacheServiceError as error:
+            raise PeerUnreachable(node_id, error.message, maybe_executed=True) from None
+
+    async def broadcast(self, request: Request, term: int, timeout_ms: int = 0) -> list[Response]:
+        """Raises PeerUnreachable unless this node is a member, and all members respond."""
+        node_ids = sorted({self.node_id, *self.all()})
+        return await asyncio.gather(*(self.call(each, request, term, timeout_ms) for each in node_ids))
+
+    async def highest_version(self) -> int:
+        """Returns a version above all that the other members have seen. Raises PeerUnreachable."""
+        others = [each for each in self.all() if each != self.node_id]
+        asked = (self._transport.next_version(each, timeout_ms=MEMBER_TIMEOUT_MS) for each in others)
+        return max(await asyncio.gather(*asked), default=0)
+
+    async def route(self, request: Request, timeout_ms: int = 0) -> Response:
+        """Passes each row to the primary of its key. The rows of a primary that fails are refused."""
+        by_primary: dict[str, list[int]] = {}
+        primary_of = self.ownership.primary_of
+        for position, row in enumerate(request.rows):
+            by_primary.setdefault(primary_of(row.name), []).append(position)
+        refused, clocks, term = by_primary.pop("", []), dict[int, int](), self.ownership.term
+
+        async def send(node_id: str, positions: list[int]) -> None:
+            rows = [request.rows[position] for position in positions]
+            keys = {row.name for row in rows}
+            part = replace(request, rows=rows, entries=[each for each in request.entries if each.key in keys])
+            try:
+                response = await self.call(node_id, part, term, timeout_ms)
+            except PeerUnreachable:
+                refused.extend(positions)
+            else:
+                refused.extend(positions[each] for each in response.refused if each < len(positions))
+                clocks.update(response.clocks)
+
+        await asyncio.gather(*(send(*item) for item in by_primary.items()))
+        return Response(sorted(set(refused)), clocks)
+
+
+class Link:
+    """Calls one other region, and follows the clocks of its nodes."""
+
+    def __init__(self, peer: Peer, transport: RegionTransport, clock: Clock) -> None:
+        self.peer = peer
+        self._transport = transport
+        self._clock = clock
+        self._readings: dict[int, tuple[int, int]] = {}
+        """By process: a time on its clock, and when that arrived here."""
+
+    def clocks(self) -> dict[int, int]:
+        """Returns a lower bound of the present time on each clock."""
+        now = self._clock.now_ms()
+        # Less 1 ms, because the two readings of the local clock are rounded.
+        return {
+            process: time + max(0, int((now - arrived_at) * (1 - MAX_DRIFT)) - 1)
+            for process, (time, arrived_at) in self._readings.items()
+        }
+
+    async def call(self, request: Request) -> Response:
+        """Raises PeerUnreachable."""
+        status = self.peer.status
+        try:
+            response = await self._transport.call(self.peer.name, request, timeout_ms=TIMEOUT_MS)
+        except PeerUnreachable as failure:
+            status.error = str(failure)
+            raise
+        now, status.error = self._clock.now_ms(), ""
+        self._readings = {key: each for key, each in self._readings.items() if now - each[1] < CLOCK_MS}
+        self._readings.update({process: (time, now) for process, time in response.clocks.items()})
+        return response

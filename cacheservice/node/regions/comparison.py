@@ -1,0 +1,167 @@
+"""Repairs a gap: an entry of a `copy` namespace stays only if the region that lost rows has the same one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from xxhash import xxh3_64_intdigest
+
+from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError, NotReady
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.outbox.messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
+from cacheservice.node.outbox.outbox import Outbox
+from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.regions.batch import valid_entry
+from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
+from cacheservice.node.replication.invalidations import Invalidations
+from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.store import Packed, unpack
+
+ABANDONED_MS = 60_000
+"""A comparison is given up if nobody has asked for its result for this long."""
+_FOREVER_MS = 1 << 48
+
+
+def fingerprint(packed: Packed, now: int) -> tuple[int, int]:
+    """Returns a 62-bit digest of what readers see of an entry, and its remaining life in milliseconds."""
+    entry = unpack(packed)
+    seed = xxh3_64_intdigest(
+        "\0".join(entry.tags).encode(), entry.absent + 2 * entry.collection + 4 * entry.provisional
+    )
+    life_ms = max(0, entry.expires + entry.kept_ms - now) if entry.expires else _FOREVER_MS
+    return xxh3_64_intdigest(entry.value, seed) >> 2, life_ms
+
+
+def differs(shard: Shard, row: Row, now: int) -> bool:
+    """Whether the entry that a COMPARE row describes is not the one here, or would outlive it."""
+    is_copied = shard.namespaces.of(row.name).regions is RegionMode.COPY
+    packed = valid_entry(shard, row.name, now) if is_copied else None
+    if packed is None:
+        return True
+    digest, life_ms = fingerprint(packed, now)
+    return digest != row.stamp or life_ms + TIMEOUT_MS < row.written
+
+
+@dataclass(eq=False, slots=True)
+class _Job:
+    gap: Row
+    term: int
+    asked_at: int = 0
+    position: int = 0
+    has_begun: bool = False
+    is_done: bool = False
+
+
+class Comparison:
+    """Compares all entries of this node, because a replica may have some that its primary has evicted."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        clock: Clock,
+        outbox: Outbox,
+        members: Members,
+        links: Mapping[str, Link],
+        invalidations: Invalidations,
+    ) -> None:
+        self._shard = shard
+        self._clock = clock
+        self._outbox = outbox
+        self._members = members
+        self._ownership = members.ownership
+        self._links = links
+        self._invalidations = invalidations
+        self._jobs: dict[tuple[str, str], _Job] = {}
+        self._wake = asyncio.Event()
+
+    def request(self, gap: Row) -> bool:
+        """Begins the comparison for a gap, unless it has begun in this term. Returns whether it is done."""
+        name, now, current = (gap.path[0], gap.name), self._clock.now_ms(), self._ownership.configuration
+        job = self._jobs.get(name)
+        if job is None or job.gap.stamp != gap.stamp or not self._is_wanted(job):
+            job = self._jobs[name] = _Job(gap, current.term)
+            self._outbox.horizon = now
+            self._wake.set()
+        job.asked_at = now
+        return job.is_done and current.is_whole and not current.may_be_split
+
+    def end(self, gap: Row) -> None:
+        """Forgets the comparison for a gap that is in the outbox now."""
+        job = self._jobs.get((gap.path[0], gap.name))
+        if job is not None and job.gap.stamp == gap.stamp:
+            del self._jobs[gap.path[0], gap.name]
+
+    def paths(self) -> list[tuple[str, ...]]:
+        """Returns the paths of the gaps that are being repaired."""
+        return [job.gap.path for job in self._jobs.values() if self._is_wanted(job)]
+
+    async def run(self) -> None:
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while jobs := [job for job in self._jobs.values() if self._is_wanted(job) and not job.is_done]:
+                for job in jobs:
+                    try:
+                        await self._work(job)
+                    except (PeerUnreachable, CacheServiceError):
+                        await asyncio.sleep(RETRY_SECONDS)
+
+    def _is_wanted(self, job: _Job) -> bool:
+        return (
+            job.term == self._ownership.term
+            and self._clock.now_ms() - job.asked_at < ABANDONED_MS
+            and job in self._jobs.values()
+        )
+
+    def _is_copied(self, key: str) -> bool:
+        return self._shard.namespaces.of(key).regions is RegionMode.COPY
+
+    async def _work(self, job: _Job) -> None:
+        shard, modes = self._shard, self._shard.namespaces.region_modes()
+        if not job.has_begun:
+            shard.settling.invalidated(Fence(FenceKind.PREFIX, "", 0))  # The gap may hide any deletion.
+            is_first = self._members.all()[:1] == [self._members.node_id]
+            if is_first and job.gap.name == self._outbox.region and RegionMode.INVALIDATE in modes:
+                await self._invalidations.invalidate_here(FenceKind.UNCOPIED, "", TIMEOUT_MS)
+            await self._remove(list(filter(self._is_copied, shard.leases.leased_keys())))
+            job.has_begun = True
+        if RegionMode.COPY in modes:
+            if shard.tombstones.is_retaining:
+                raise NotReady("a snapshot is being restored")
+            for position, found in shard.store.walk(job.position):
+                keys = [key for key, _ in found if self._is_copied(key)]
+                parts = [keys[start : start + BATCH_ROWS] for start in range(0, len(keys), BATCH_ROWS)]
+                await asyncio.gather(asyncio.sleep(0), *(self._compare(job.gap, part) for part in parts))
+                if not self._is_wanted(job):
+                    return
+                job.position = position
+            # Near caches may have entries that all nodes have evicted.
+            shard.changes.invalidated(Fence(FenceKind.PREFIX, "", shard.next_version()))
+        job.is_done = True
+
+    async def _compare(self, gap: Row, keys: list[str]) -> None:
+        """Asks the gap's origin, or else a region that has compared its own entries already."""
+        now, outbox = self._clock.now_ms(), self._outbox
+        entries = ((key, valid_entry(self._shard, key, now)) for key in keys)
+        rows = [Row(VALUE, key, *fingerprint(packed, now), outbox.here) for key, packed in entries if packed]
+        links = [self._links[region] for region in gap.path if region in self._links]
+        for link in sorted(links, key=lambda each: bool(each.peer.status.error)):
+            with suppress(PeerUnreachable):
+                response = await link.call(Request(Action.COMPARE, outbox.region, rows))
+                differing = [rows[each].name for each in response.refused if each < len(rows)]
+                await self._remove(differing)
+                link.peer.status.dropped += sum(map(self._ownership.is_primary, differing))
+                return
+        raise NotReady("no region to compare with")
+
+    async def _remove(self, keys: Sequence[str]) -> None:
+        for start in range(0, len(keys), BATCH_ROWS):
+            rows = [Row(REMOVAL, key, 0, 0, self._outbox.here) for key in keys[start : start + BATCH_ROWS]]
+            if (await self._members.route(Request(Action.DELIVER, self._outbox.region, rows))).refused:
+                raise NotReady("a primary did not respond")

@@ -1,0 +1,272 @@
+"""Keeps every row on the nodes that may have to send it, and reports a gap if that has failed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import islice
+
+from cacheservice.clock import Clock
+from cacheservice.errors import NotReady
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.peers import RequestBudget
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Change
+from cacheservice.node.outbox.backups import Backups
+from cacheservice.node.outbox.messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
+from cacheservice.node.outbox.outbox import Outbox, Slot
+from cacheservice.node.primary import Primary
+from cacheservice.node.rebalancing.plan import batches
+from cacheservice.node.region_rows import GAP, TAG, VALUE, Row
+from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
+from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tasks import resolve
+from cacheservice.ring import shared_ring
+
+PAUSE_SECONDS = 0.05
+MIN_BACKUP_BYTES = 4 << 20
+
+
+class Custody:
+    """The row of a key is on the key's holders, and any other row on all members."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        clock: Clock,
+        outbox: Outbox,
+        members: Members,
+        primary: Primary,
+        queue_bytes: int,
+        has_offers: Callable[[], bool],
+        on_progress: Callable[[], None],
+    ) -> None:
+        """`has_offers` returns `Reconciliation.is_pending`."""
+        self._backup_bytes = max(MIN_BACKUP_BYTES, queue_bytes)
+        self.backups = Backups(outbox, self._backup_bytes)
+        self._shard = shard
+        self._clock = clock
+        self._outbox = outbox
+        self._members = members
+        self._ownership = members.ownership
+        self._primary = primary
+        self._has_offers = has_offers
+        self._on_progress = on_progress
+        self._strays: list[Row] = []
+        """Rows that the present primaries of their keys may lack."""
+        self._is_sharing = False
+        self._trimmed: object = None
+        """The state of the outbox when the replicas last trimmed their copies."""
+        self._reminded_at = clock.now_ms()
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether another node lacks something that it needs to take over from this one."""
+        outbox = self._outbox
+        return bool(self._strays or outbox.unshared or self._is_sharing or self._has_losses())
+
+    async def run(self) -> None:
+        outbox = self._outbox
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RETRY_SECONDS):
+                    await outbox.changed.wait()
+            outbox.changed.clear()
+            outbox.expire()
+            if self._ownership.is_serving():
+                self._wake_senders()
+                self._remind()
+                with suppress(PeerUnreachable):
+                    if self.has_backlog:
+                        await self._hand_over()
+                        await self._publish_gaps()
+                        await self._share()
+                        self._on_progress()
+                    await self._trim()
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def term_began(self, before: Configuration, *, is_restored: bool) -> None:
+        """`is_restored`: this is the node's first term after a restart from its disk."""
+        outbox, ownership, current = self._outbox, self._ownership, self._ownership.configuration
+        outbox.horizon = self._clock.now_ms()
+        self.backups.max_bytes = self._backup_bytes * max(1, current.volatile.copies - 1)
+        is_new_handoff = is_restored or current.handoff != before.handoff
+        if ownership.joined and is_new_handoff and self._has_lost_rows(is_restored):
+            outbox.lose(outbox.peers)
+        rows = self._strays + self._release_slots()
+        for primary in self.backups.primaries():
+            is_same = current.seats.get(primary) == before.seats.get(primary)
+            copies = self.backups.rows_of(primary)
+            moved = [row for row in copies if not is_same or ownership.holders(row.name).primary != primary]
+            rows += self.backups.take(primary, moved)
+        rows.sort(key=lambda row: -row.version)
+        self._strays = [row for row in rows if not ownership.is_primary(row.name)]
+        for row in rows:
+            if ownership.is_primary(row.name):
+                self._adopt(row)
+        outbox.changed.set()
+
+    def accept(self, rows: Sequence[Row]) -> None:
+        """Adds another node's rows. Raises NotReady if this node may have reported that it has no backlog."""
+        keys = [row.name for row in rows if row.kind < TAG]
+        if keys and not self._ownership.may_serve(keys):
+            raise NotReady("this node is not the primary of these keys")
+        for row in rows:
+            if row.kind < TAG:
+                self._adopt(row)
+            else:
+                self._merge(row)
+
+    def _has_losses(self) -> bool:
+        return any(peer.losses for peer in self._outbox.peers)
+
+    def _has_lost_rows(self, is_restored: bool) -> bool:
+        """Whether some keys have no holder that has been running since their last write."""
+        current, namespaces = self._ownership.configuration, self._shard.namespaces
+        policies = (namespaces.default, *namespaces.by_name.values())
+        for guarantee in {policy.guarantee for policy in policies if policy.regions}:
+            placed = current.placements.get(guarantee, current.volatile)
+            for owners in shared_ring(placed.ring).owner_lists(placed.copies):
+                in_sync = placed.in_sync(owners)
+                if not in_sync or (is_restored and self._members.node_id in in_sync):
+                    return True
+        return False
+
+    def _release_slots(self) -> list[Row]:
+        """Removes and returns the rows of keys with another primary. Shares the others with new holders."""
+        outbox, released = self._outbox, []
+        for slot in outbox.slots():
+            row, is_pending = slot.row, outbox.is_pending(slot)
+            if row.kind < TAG and not self._ownership.is_primary(row.name):
+                if is_pending:
+                    released.append(row.reissued(0, outbox.known(slot)))
+                outbox.remove(slot)
+            elif is_pending and (row.kind >= TAG or self._has_new_replica(row.name)):
+                outbox.share(slot)
+        return released
+
+    def _has_new_replica(self, key: str) -> bool:
+        holders = self._ownership.holders(key)
+        return any(replica not in holders.in_sync for replica in holders.replicas)
+
+    def _adopt(self, row: Row) -> None:
+        shard, outbox = self._shard, self._outbox
+        self._ownership.drop_stale((row.name,))
+        if (slot := outbox.slot_of(row)) is not None:
+            is_current = row.version == shard.version(row.name) and not row.is_same(slot.row)
+            if not (is_current if row.kind == VALUE else row.stamp > slot.row.stamp):
+                return
+        lingers = shard.namespaces.of(row.name).regions is RegionMode.COPY
+        own = row.reissued(shard.version_above(row.stamp), row.known)
+        slot = outbox.add(own, self._clock.now_ms(), lingers)
+        if outbox.is_pending(slot):
+            outbox.share(slot)
+
+    def _merge(self, row: Row) -> None:
+        outbox, now = self._outbox, self._clock.now_ms()
+        self._shard.version_above(row.stamp)
+        was_held = row.kind < GAP and outbox.end_hold(row.kind, row.name, row.version)
+        slot = outbox.slot_of(row)
+        if slot is None or row.stamp > slot.row.stamp:
+            outbox.queue(outbox.add(row, now))
+        elif row.stamp == slot.row.stamp:
+            outbox.acknowledge_all(row.path + row.known, slot, now)
+            if self._members.is_leader and set(outbox.known(slot)).difference(row.path, row.known):
+                outbox.share(slot)
+        elif was_held:
+            outbox.horizon = now
+        else:
+            outbox.share(slot)
+
+    def _wake_senders(self) -> None:
+        """This node may have regained its lease, or have become the leader."""
+        for peer in self._outbox.peers:
+            for queue in (peer.keys, peer.others):
+                if queue.slots:
+                    queue.filled.set()
+
+    def _remind(self) -> None:
+        """Shares some old rows again, in case the leader lacks them or their acknowledgement was lost."""
+        now = self._clock.now_ms()
+        if now - self._reminded_at >= TIMEOUT_MS and not self._members.is_leader:
+            for peer in self._outbox.peers:
+                for slot, since in islice(peer.pending.items(), BATCH_ROWS):
+                    if slot.row.kind >= TAG and since < self._reminded_at:
+                        self._outbox.share(slot)
+            self._reminded_at = now
+
+    async def _hand_over(self) -> None:
+        while (strays := self._strays) and self._ownership.is_serving():
+            rows = strays[:BATCH_ROWS]
+            owned = [row for row in rows if self._ownership.holders(row.name).primary]
+            if (await self._members.route(Request(Action.SHARE, self._outbox.region, owned))).refused:
+                return
+            if len(owned) < len(rows):
+                self._outbox.lose(self._outbox.peers)
+            del strays[:BATCH_ROWS]  # A new term makes a new list, in which they remain.
+
+    async def _publish_gaps(self) -> None:
+        outbox = self._outbox
+        for peer in outbox.peers:
+            if (losses := peer.losses) and not self._has_offers():
+                term = self._ownership.term
+                stamp = self._shard.version_above(await self._members.highest_version())
+                row = Row(GAP, peer.name, stamp, stamp, outbox.here)
+                await self._members.broadcast(Request(Action.SHARE, outbox.region, [row]), term)
+                peer.losses -= losses
+                peer.status.gaps += 1
+
+    async def _share(self) -> None:
+        outbox, self._is_sharing = self._outbox, True
+        try:
+            for _ in range(0, len(outbox.unshared), BATCH_ROWS):
+                slots = list(islice(outbox.unshared, BATCH_ROWS))
+                await self._share_with_members([slot for slot in slots if slot.row.kind >= TAG])
+                await self._share_with_replicas([slot for slot in slots if slot.row.kind < TAG])
+        finally:
+            self._is_sharing = False
+
+    async def _share_with_members(self, slots: list[Slot]) -> None:
+        outbox = self._outbox
+        rows = [slot.row.reissued(0, outbox.known(slot)) for slot in slots]
+        for slot in slots:
+            del outbox.unshared[slot]
+        try:
+            if rows:
+                await self._members.broadcast(
+                    Request(Action.SHARE, outbox.region, rows), self._ownership.term
+                )
+        except PeerUnreachable:
+            outbox.unshared.update(dict.fromkeys(slots))
+            raise
+
+    async def _share_with_replicas(self, slots: list[Slot]) -> None:
+        """Commits the present state of the keys with their rows. A failure makes them `unshared` again."""
+        unshared = self._outbox.unshared
+        due = (slot for slot in slots if slot in unshared and self._ownership.may_serve((slot.row.name,)))
+        for changes, _ in batches(map(self._confirmation, due)):
+            budget = RequestBudget(self._clock, self._clock.now_ms() + MEMBER_TIMEOUT_MS, 0)
+            await resolve(self._primary.commit(budget, changes))
+            await asyncio.sleep(0)
+
+    def _confirmation(self, slot: Slot) -> Change:
+        del self._outbox.unshared[slot]
+        change = self._shard.confirmation(slot.row.name)
+        change.carry(slot.row)
+        return change
+
+    async def _trim(self) -> None:
+        """Tells the replicas which rows are done. Lost rows are not, until all nodes know of the gap."""
+        outbox, term = self._outbox, self._ownership.term
+        serials = [outbox.oldest_serial(peer) for peer in outbox.peers]
+        state = term, serials, outbox.replicated
+        if state != self._trimmed and not self._has_losses():
+            version = self._shard.next_version()
+            rows = [
+                Row(GAP, peer.name, 0, 0, outbox.here, serial=serials[peer.index] or version)
+                for peer in outbox.peers
+            ]
+            await self._members.broadcast(Request(Action.TRIM, outbox.region, rows), term)
+            self._trimmed = state

@@ -1,0 +1,112 @@
+"""Applies the rows that concern all nodes: invalidations by tag or prefix, and gaps.
+
+That takes three steps in one term. All members stop the values that the rows cover from travelling (HOLD).
+Then the entries are removed. Then all members add the rows to their outboxes (SHARE). Without the first step,
+an outdated value could arrive just after the removal, and get a version above the fence.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from cacheservice.clock import Clock
+from cacheservice.errors import NotReady
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.peers import attempt_ms
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.outbox.messages import Action, Request
+from cacheservice.node.outbox.outbox import Outbox
+from cacheservice.node.region_rows import GAP, PREFIX, TAG, Row
+from cacheservice.node.regions.arrival import is_repetition
+from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, Members
+from cacheservice.node.replication.invalidations import InvalidationResult, Invalidations
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import FenceKind
+
+RETRY_MS = 100
+
+
+class RegionFences:
+    """Coordinates these steps, for a client or for another region."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        clock: Clock,
+        outbox: Outbox,
+        members: Members,
+        agreement: Agreement,
+        invalidations: Invalidations,
+        refill: Callable[[str], None],
+    ) -> None:
+        """`refill` is `Warming.begin`."""
+        self._shard = shard
+        self._clock = clock
+        self._outbox = outbox
+        self._members = members
+        self._agreement = agreement
+        self._invalidations = invalidations
+        self._refill = refill
+
+    async def invalidate(self, kind: FenceKind, pattern: str, deadline: int) -> InvalidationResult:
+        """Executes a client's invalidation here, and queues it for the other regions."""
+        row_kind, here, removed = TAG if kind is FenceKind.TAG else PREFIX, self._outbox.here, 0
+        hold = self._shard.random.getrandbits(62)
+        while (left_ms := deadline - self._clock.now_ms()) > 0:
+            term = self._members.ownership.term
+            try:
+                held = Row(row_kind, pattern, 0, 0, here, hold, 2 * left_ms)
+                await self._broadcast(Action.HOLD, [held], term, deadline)
+                result = await self._invalidations.invalidate_here(kind, pattern, self._left_ms(deadline))
+                removed, stamp = removed + result.removed, self._shard.next_version()
+                row = Row(row_kind, pattern, stamp, stamp, here, hold)
+                await self._broadcast(Action.SHARE, [row], term, deadline)
+                return InvalidationResult(removed, result.unreachable)
+            except PeerUnreachable as failure:
+                if failure.node_id != self._members.node_id:
+                    self._agreement.suspect(failure.node_id)
+                await self._agreement.changed(min(RETRY_MS, self._left_ms(deadline)))
+        raise NotReady("not all nodes confirmed the invalidation in time")
+
+    async def apply(self, sent: Sequence[Row], timeout_ms: int) -> list[int]:
+        """Applies another region's rows. Returns the positions of the gaps that are not repaired yet.
+
+        Raises PeerUnreachable or Unavailable.
+        """
+        term, deadline = self._members.ownership.term, self._clock.now_ms() + timeout_ms
+        hold, here = self._shard.random.getrandbits(62), self._outbox.here
+        rows = [Row(row.kind, row.name, row.stamp, 0, row.path + here, hold, 2 * timeout_ms) for row in sent]
+        new = [position for position, row in enumerate(sent) if self._is_new(row)]
+        unfinished = await self._broadcast(Action.HOLD, [rows[each] for each in new], term, deadline)
+        refused = [position for index, position in enumerate(new) if index in unfinished]
+        await asyncio.gather(*(self._remove(rows[each], deadline) for each in new))
+        done = [row for position, row in enumerate(rows) if position not in refused]
+        await self._broadcast(Action.SHARE, done, term, deadline)
+        if any(row.kind == GAP for row in done):
+            for peer in self._outbox.peers:
+                self._refill(peer.name)
+        return refused
+
+    def _is_new(self, row: Row) -> bool:
+        slot = self._outbox.slot_of(row)
+        return slot is None or not is_repetition(row, slot.row)
+
+    async def _remove(self, row: Row, deadline: int) -> None:
+        if row.kind == TAG:
+            kind = FenceKind.SHARED_TAG
+        elif row.kind == PREFIX and self._shard.namespaces.region_modes(row.name):
+            kind = FenceKind.PREFIX if ":" in row.name else FenceKind.SHARED_PREFIX
+        else:
+            return
+        await self._invalidations.invalidate_here(kind, row.name, self._left_ms(deadline))
+
+    async def _broadcast(self, action: Action, rows: list[Row], term: int, deadline: int) -> set[int]:
+        """Returns the positions of the rows that any member has refused."""
+        timeout_ms = attempt_ms(self._left_ms(deadline), MEMBER_TIMEOUT_MS // 2)
+        request = Request(action, self._outbox.region, rows)
+        responses = await self._members.broadcast(request, term, timeout_ms) if rows else []
+        return {position for response in responses for position in response.refused}
+
+    def _left_ms(self, deadline: int) -> int:
+        return max(1, deadline - self._clock.now_ms())

@@ -1,0 +1,214 @@
+"""Wires the parts of replication between regions together, and handles their requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from cacheservice.clock import Clock
+from cacheservice.errors import InvalidArgument, NotReady
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import RequestBudget
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.operations import Change
+from cacheservice.node.outbox.messages import (
+    BATCH_ROWS,
+    TIMEOUT_MS,
+    Action,
+    PeerStatus,
+    RegionsConfig,
+    RegionTransport,
+    Request,
+    Response,
+)
+from cacheservice.node.outbox.outbox import PENDING, UNNEEDED, Outbox, Peer
+from cacheservice.node.outbox.recorder import Recorder
+from cacheservice.node.primary import Primary
+from cacheservice.node.region_rows import GAP, TAG, WARMING, Row
+from cacheservice.node.regions.arrival import Arrival, removal
+from cacheservice.node.regions.calls import Link, Members
+from cacheservice.node.regions.comparison import Comparison, differs
+from cacheservice.node.regions.custody import Custody
+from cacheservice.node.regions.fences import RegionFences
+from cacheservice.node.regions.sender import Sender
+from cacheservice.node.regions.warming import Warming
+from cacheservice.node.replication.invalidations import Invalidations
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tasks import resolve
+
+FENCES_PER_BATCH = 32
+
+
+class Regions:
+    """One node's part in the replication between regions. `run` must run in the background all the time."""
+
+    def __init__(
+        self,
+        config: RegionsConfig,
+        node_id: str,
+        shard: Shard,
+        clock: Clock,
+        transport: Transport,
+        region_transport: RegionTransport,
+        ownership: Ownership,
+        agreement: Agreement,
+        primary: Primary,
+        invalidations: Invalidations,
+        has_offers: Callable[[], bool],
+    ) -> None:
+        """`has_offers` returns `Reconciliation.is_pending`."""
+        self._shard = shard
+        self._clock = clock
+        self._ownership = ownership
+        self._agreement = agreement
+        self._primary = primary
+        self._has_joined = False
+        self.outbox = outbox = Outbox(config, clock)
+        self.recorder = Recorder(shard, clock, outbox)
+        self._members = members = Members(node_id, ownership, transport, self.handle_member)
+        links = {peer.name: Link(peer, region_transport, clock) for peer in outbox.peers}
+        self.custody = Custody(
+            shard, clock, outbox, members, primary, config.queue_bytes, has_offers, agreement.reconsider
+        )
+        self._comparison = Comparison(shard, clock, outbox, members, links, invalidations)
+        self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
+        self.fences = RegionFences(shard, clock, outbox, members, agreement, invalidations, warming.begin)
+        self._senders = [
+            Sender(shard, clock, outbox, link, queue, max_rows, may_send, warming.begin)
+            for link in links.values()
+            for queue, max_rows, may_send in (
+                (link.peer.keys, BATCH_ROWS, ownership.is_serving),
+                (link.peer.others, FENCES_PER_BATCH, lambda: members.is_leader),
+            )
+        ]
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.custody.run())
+            tasks.create_task(self._comparison.run())
+            tasks.create_task(self._warming.run())
+            for sender in self._senders:
+                tasks.create_task(sender.run())
+
+    def term_began(self, before: Configuration, *, has_served: bool, has_diverged: bool) -> None:
+        """`has_served`: this node or its disk was a member before. `has_diverged`: it lost a partition."""
+        current = self._ownership.configuration
+        is_first = self._ownership.joined > 0 and not self._has_joined
+        self._has_joined |= is_first
+        self.custody.term_began(before, is_restored=is_first and has_served)
+        if has_diverged:
+            self.outbox.lose(self.outbox.peers)
+        if is_first and current.volatile.forks[0] == current.first_version:
+            for peer in self.outbox.peers:
+                self._warming.begin(peer.name)
+
+    def status(self) -> list[PeerStatus]:
+        return list(map(self._status_of, self.outbox.peers))
+
+    async def handle(self, request: Request, timeout_ms: int) -> Response:
+        """Executes a request of another region. Raises InvalidArgument or Unavailable."""
+        peer, timeout_ms = self._peer(request.region), min(timeout_ms, TIMEOUT_MS)
+        is_for_all = self._check(request)
+        if not self._ownership.is_serving():
+            await self._agreement.changed(timeout_ms // 10)
+        if not self._ownership.is_serving():
+            raise self._ownership.no_lease()
+        try:
+            if request.action is Action.PULL:
+                return await self._warming.serve(request)
+            if is_for_all:
+                response = Response(await self.fences.apply(request.rows, timeout_ms))
+            else:
+                response = await self._members.route(request, timeout_ms // 2)
+        except PeerUnreachable as failure:
+            raise NotReady(str(failure)) from None
+        if request.action is Action.DELIVER:
+            peer.status.received += len(request.rows) - len(response.refused)
+        return response
+
+    async def handle_member(self, sender: str, request: Request, term: int, timeout_ms: int) -> Response:
+        """Executes a request of a node of this cluster. Raises NotReady in any other term."""
+        self._agreement.admit(sender, term)
+        rows = request.rows
+        match request.action:
+            case Action.PULL:
+                return self._warming.page(request.cursor)
+            case Action.HOLD:
+                return Response([position for position, row in enumerate(rows) if not self._hold(row)])
+            case Action.SHARE:
+                self.custody.accept(rows)
+                for row in rows:
+                    if row.kind == GAP:
+                        self._comparison.end(row)
+            case Action.TRIM:
+                self.custody.backups.trim(sender, {row.name: row.serial for row in rows})
+            case _:
+                refused = await self._execute_as_primary(request, timeout_ms)
+                return Response(refused, {self._agreement.process: self._clock.now_ms()})
+        return Response()
+
+    def _peer(self, region: str) -> Peer:
+        if region not in self.outbox.by_name:
+            raise InvalidArgument.of("region", f"one of {', '.join(self.outbox.by_name)}", region)
+        return self.outbox.by_name[region]
+
+    def _check(self, request: Request) -> bool:
+        """Rejects what no region sends. Returns whether the rows concern all nodes."""
+        if request.action > Action.PULL:
+            raise InvalidArgument.of("action", "DELIVER, COMPARE or PULL", request.action.name)
+        kinds = {row.kind for row in request.rows}
+        is_for_all = max(kinds, default=0) >= TAG
+        if is_for_all and (min(kinds) < TAG or WARMING in kinds or request.action is not Action.DELIVER):
+            raise InvalidArgument.of("rows", "all of keys, or all invalidations and gaps", "others")
+        for path in {row.path for row in request.rows}:
+            if path[-1] != request.region or self.outbox.region in path:
+                bound = f"a path that ends at {request.region} and avoids {self.outbox.region}"
+                raise InvalidArgument.of("rows.path", bound, ", ".join(path))
+        return is_for_all
+
+    def _hold(self, row: Row) -> bool:
+        """Returns False for a gap that this node has not repaired yet."""
+        if row.kind >= GAP:
+            return self._comparison.request(row)
+        self.outbox.hold(row, self._clock.now_ms() + row.serial)
+        return True
+
+    async def _execute_as_primary(self, request: Request, timeout_ms: int) -> list[int]:
+        """Returns the positions of the refused rows."""
+        shard, rows, now = self._shard, request.rows, self._clock.now_ms()
+        if not self._ownership.may_serve([row.name for row in rows]):
+            raise NotReady("this node is not the primary of these keys")
+        if request.action is Action.COMPARE:
+            return [position for position, row in enumerate(rows) if differs(shard, row, now)]
+        if (refusal := self._ownership.refusal()) is not None:
+            raise refusal
+        if request.region == self.outbox.region:  # The removals of a comparison, which do not travel.
+            return await self._commit([removal(shard, row.name, now) for row in rows], now + timeout_ms)
+        read_at = request.clocks.get(self._agreement.process, UNNEEDED)
+        is_suspect = any(request.region not in path for path in self._comparison.paths())
+        arrival = Arrival(shard, self.outbox, self._peer(request.region), read_at, now, is_suspect)
+        arrival.apply(rows, request.entries, request.action is Action.FILL)
+        failed = await self._commit(arrival.changes, now + timeout_ms)
+        return arrival.refused + [arrival.positions[each] for each in failed]
+
+    async def _commit(self, changes: Sequence[Change], deadline: int) -> list[int]:
+        """Returns the positions of the changes that must not be acknowledged."""
+        if not changes:
+            return []
+        acks = await resolve(self._primary.commit(RequestBudget(self._clock, deadline, 0), changes))
+        return [position for position, ack in enumerate(acks) if not isinstance(ack, int)]
+
+    def _status_of(self, peer: Peer) -> PeerStatus:
+        now, warming = self._clock.now_ms(), self._warming.pending(peer.name)
+        return replace(
+            peer.status,
+            rows=len(peer.pending) - (warming is not None),
+            queued_bytes=peer.size - (warming.size if warming else 0),
+            lag_ms=now - next((since for slot, since in peer.pending.items() if slot is not warming), now),
+            has_gap=self.outbox.compared_at(peer) == PENDING,
+            is_comparing=any(path[0] == peer.name for path in self._comparison.paths()),
+            is_warming=warming is not None,
+        )

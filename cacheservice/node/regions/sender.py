@@ -1,0 +1,97 @@
+"""Sends the rows of a queue to their region, until it has acknowledged them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from cacheservice.clock import Clock
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.outbox.messages import Action, Request
+from cacheservice.node.outbox.outbox import Outbox, Queue
+from cacheservice.node.region_rows import GAP
+from cacheservice.node.regions.batch import Batch
+from cacheservice.node.regions.calls import RETRY_SECONDS, Link
+from cacheservice.node.shard.shard import Shard
+
+MAX_IN_FLIGHT = 32
+MAX_BYTES_IN_FLIGHT = 4 << 20
+SPACING_SECONDS = 0.015
+"""Pause after a batch that has emptied the queue. It spreads the batches in flight over a round trip."""
+MIN_DEFERRAL_SECONDS = 0.025
+
+
+class Sender:
+    """Keeps several batches in flight, or a single one while the region does not respond."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        clock: Clock,
+        outbox: Outbox,
+        link: Link,
+        queue: Queue,
+        max_rows: int,
+        may_send: Callable[[], bool],
+        on_compared: Callable[[str], None],
+    ) -> None:
+        """`on_compared` is called with the region's name when it has acknowledged a gap."""
+        self._shard = shard
+        self._clock = clock
+        self._outbox = outbox
+        self._link = link
+        self._peer = link.peer
+        self._queue = queue
+        self._max_rows = max_rows
+        self._may_send = may_send
+        self._on_compared = on_compared
+        self._in_flight: set[Batch] = set()
+
+    async def run(self) -> None:
+        queue = self._queue
+        async with asyncio.TaskGroup() as deliveries:
+            while True:
+                while not (queue.slots and self._has_room() and self._may_send()):
+                    queue.filled.clear()
+                    await queue.filled.wait()
+                batch, clocks = Batch(self._shard, self._outbox, self._peer), self._link.clocks()
+                batch.fill(queue, self._max_rows, self._clock.now_ms())
+                self._in_flight.add(batch)
+                deliveries.create_task(self._deliver(batch, clocks))
+                await asyncio.sleep(0 if queue.slots else SPACING_SECONDS)
+
+    def _has_room(self) -> bool:
+        limit = 1 if self._peer.status.error else MAX_IN_FLIGHT
+        size = sum(batch.size for batch in self._in_flight)
+        return len(self._in_flight) < limit and size < MAX_BYTES_IN_FLIGHT
+
+    async def _deliver(self, batch: Batch, clocks: dict[int, int]) -> None:
+        peer, rows = self._peer, batch.rows
+        try:
+            response = await self._link.call(
+                Request(Action.DELIVER, self._outbox.region, rows, batch.entries, clocks)
+            )
+        except PeerUnreachable:
+            again = batch.settle(range(len(rows)), self._clock.now_ms())
+            await asyncio.sleep(RETRY_SECONDS)
+            self._end(batch)
+        else:
+            now = self._clock.now_ms()
+            again = batch.settle(response.refused, now)
+            peer.status.sent += len(rows) - len(again)
+            peer.status.deferred += len(again)
+            self._end(batch)
+            if self._queue is peer.others and any(
+                row.kind == GAP and position not in response.refused for position, row in enumerate(rows)
+            ):
+                self._on_compared(peer.name)
+            if again:
+                waited_ms = now - max(peer.pending.get(slot, now) for slot in again)
+                await asyncio.sleep(min(RETRY_SECONDS, max(MIN_DEFERRAL_SECONDS, waited_ms / 4_000)))
+        for slot in again:
+            peer.queue(slot)
+
+    def _end(self, batch: Batch) -> None:
+        self._in_flight.remove(batch)
+        self._queue.filled.set()
+        self._outbox.changed.set()

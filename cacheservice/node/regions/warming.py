@@ -1,0 +1,128 @@
+"""Pulls the entries of `copy` namespaces from other regions: into a new cluster, and after a gap."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+
+from cacheservice.clock import Clock
+from cacheservice.errors import NotReady
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Change, bytes_in
+from cacheservice.node.outbox.messages import BATCH_BYTES, BATCH_ROWS, Action, Cursor, Request, Response
+from cacheservice.node.outbox.outbox import PENDING, Outbox, Slot
+from cacheservice.node.region_rows import VALUE, WARMING, Row
+from cacheservice.node.regions.batch import valid_entry
+from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
+from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import version_of
+
+PARTS = (1 / 16, 1 / 4, 1.0)
+"""The hottest fractions of the entries, in the order of pulling. They overlap, because ranks change."""
+
+
+class Warming:
+    """The leader pulls while a WARMING row is pending. Its successor begins anew."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        clock: Clock,
+        outbox: Outbox,
+        members: Members,
+        links: Mapping[str, Link],
+        bytes_per_second: int,
+    ) -> None:
+        self._shard = shard
+        self._clock = clock
+        self._outbox = outbox
+        self._members = members
+        self._ownership = members.ownership
+        self._links = links
+        self._bytes_per_second = bytes_per_second
+        self._cursors: dict[str, tuple[Row, Cursor]] = {}
+
+    def begin(self, region: str) -> None:
+        if self._bytes_per_second and RegionMode.COPY in self._shard.namespaces.region_modes():
+            outbox, stamp = self._outbox, self._shard.next_version()
+            outbox.share(outbox.add(Row(WARMING, region, stamp, stamp, outbox.here), self._clock.now_ms()))
+
+    def pending(self, region: str) -> Slot | None:
+        slot = self._outbox.find(WARMING, region, self._outbox.region)
+        return slot if slot is not None and self._outbox.is_pending(slot) else None
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(RETRY_SECONDS)
+            for link in self._links.values():
+                with suppress(PeerUnreachable):
+                    while slot := self._due(link):
+                        await self._pull(link, slot)
+
+    def _due(self, link: Link) -> Slot | None:
+        slot = self.pending(link.peer.name)
+        return (
+            slot
+            if slot and self._members.is_leader and self._outbox.compared_at(link.peer) != PENDING
+            else None
+        )
+
+    async def _pull(self, link: Link, slot: Slot) -> None:
+        outbox, region, row = self._outbox, link.peer.name, slot.row
+        begun, cursor = self._cursors.get(region, (row, Cursor()))
+        cursor = cursor if begun is row else Cursor()
+        readings = await self._members.broadcast(Request(Action.FILL, region), self._ownership.term)
+        clocks = {process: time for each in readings for process, time in each.clocks.items()}
+        page = await link.call(Request(Action.PULL, outbox.region, cursor=cursor))
+        rows = [Row(VALUE, each.key, each.version, each.version, (region,)) for each in page.entries]
+        if (await self._members.route(Request(Action.FILL, region, rows, page.entries, clocks))).refused:
+            await asyncio.sleep(RETRY_SECONDS)
+        elif page.cursor is not None:
+            self._cursors[region] = row, page.cursor
+        elif slot.row is row:
+            outbox.acknowledge(link.peer, slot, self._clock.now_ms())
+            outbox.share(slot)
+        size = bytes_in(page.entries) + sum(len(each.name) for each in rows)
+        await asyncio.sleep(size / self._bytes_per_second if self._bytes_per_second else 0)
+
+    async def serve(self, request: Request) -> Response:
+        """Gets the page at the cursor from the node that has it. Raises PeerUnreachable."""
+        cursor, members = request.cursor, self._members.all()
+        later = [node_id for node_id in members if node_id >= cursor.node_id]
+        if not later or later[0] != cursor.node_id:
+            cursor = Cursor(cursor.part, later[0]) if later else Cursor(cursor.part + 1, members[0])
+        if cursor.part >= len(PARTS):
+            return Response()
+        asked = Request(Action.PULL, request.region, cursor=cursor)
+        page = await self._members.call(cursor.node_id, asked, self._ownership.term)
+        following = [Cursor(cursor.part, node_id) for node_id in members if node_id > cursor.node_id]
+        next_node = following[0] if following else Cursor(cursor.part + 1)
+        return Response(entries=page.entries, cursor=page.cursor or next_node)
+
+    def page(self, cursor: Cursor) -> Response:
+        """Returns entries of one segment of the store, whose primary is this node."""
+        if not self._ownership.is_serving() or cursor.part >= len(PARTS):
+            raise NotReady("the cluster's configuration is changing")
+        segment = next(self._shard.store.walk(cursor.position, 0.0, PARTS[cursor.part]), None)
+        if segment is None:
+            return Response()
+        keys = sorted(key for key, _ in segment[1])
+        entries: list[Change] = []
+        size, now = 0, self._clock.now_ms()
+        for offset, key in enumerate(keys[cursor.offset :], cursor.offset):
+            if self._may_travel(key) and (packed := valid_entry(self._shard, key, now)):
+                size += len(key) + len(packed)
+                if len(entries) == BATCH_ROWS or (entries and size > BATCH_BYTES):
+                    return Response(entries=entries, cursor=cursor._replace(offset=offset))
+                entries.append(Change(key, version_of(packed), packed))
+        return Response(entries=entries, cursor=cursor._replace(position=segment[0], offset=0))
+
+    def _may_travel(self, key: str) -> bool:
+        slot = self._outbox.values.get(key)
+        return (
+            self._shard.namespaces.of(key).regions is RegionMode.COPY
+            and (slot is None or slot.is_committed or len(slot.row.path) > 1)
+            and self._ownership.may_serve((key,))
+        )

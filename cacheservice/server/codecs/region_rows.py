@@ -1,0 +1,78 @@
+"""Encodes and decodes the rows of an outbox. Their numbers are packed, which is faster than protobuf."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from librt.strings import BytesWriter, read_i64_be, write_i64_be
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.node.region_rows import Row
+from cacheservice.server.codecs.columns import listed
+from cacheservice.v1 import peer_pb2
+
+MAX_REGIONS: Final = 64
+MAX_NAME_LENGTH: Final = 255
+_ROW_BYTES: Final = 32
+
+
+def fill(message: peer_pb2.RegionRows, rows: Sequence[Row | None]) -> None:
+    """Puts the rows, without their names, into an empty message."""
+    numbers = BytesWriter()
+    shapes: dict[object, int] = {}
+    indexes: list[int] = []
+    last: Row | None = None
+    index = 0
+    for row in rows:
+        if row is None:
+            indexes.append(0)
+            continue
+        if last is None or row.kind != last.kind or row.path is not last.path or row.known is not last.known:
+            last, index = row, shapes.setdefault((row.kind, row.path, row.known), len(shapes) + 1)
+            if index > len(message.shapes):
+                message.shapes.add(kind=row.kind, path=row.path, known=row.known)
+        indexes.append(index)
+        write_i64_be(numbers, row.stamp)
+        write_i64_be(numbers, row.written)
+        write_i64_be(numbers, row.version)
+        write_i64_be(numbers, row.serial)
+    message.indexes.extend(indexes)
+    message.numbers = numbers.getvalue()
+
+
+def from_proto(message: peer_pb2.RegionRows, names: Sequence[str], max_kind: int) -> list[Row | None]:
+    """Returns the row for each name, if it has one. Raises InvalidArgument."""
+    indexes: list[int] = listed(message.indexes)
+    numbers: bytes = message.numbers
+    if (
+        not len(names) == len(indexes) >= len(message.shapes) >= max(indexes, default=0)
+        or len(numbers) != _ROW_BYTES * (len(indexes) - indexes.count(0))
+        or not numbers[::8].isascii()
+    ):
+        raise InvalidArgument.of("rows", "a shape and four numbers below 2**63 for each row", "others")
+    shapes = [_shape(each, max_kind) for each in listed(message.shapes)]
+    rows: list[Row | None] = []
+    at = 0
+    for position, index in enumerate(indexes):
+        if not index:
+            rows.append(None)
+            continue
+        shape = shapes[index - 1]
+        stamp, written = read_i64_be(numbers, at), read_i64_be(numbers, at + 8)
+        version, serial = read_i64_be(numbers, at + 16), read_i64_be(numbers, at + 24)
+        rows.append(
+            Row(shape.kind, names[position], stamp, written, shape.path, version, serial, shape.known)
+        )
+        at += _ROW_BYTES
+    return rows
+
+
+def _shape(message: peer_pb2.RegionRowShape, max_kind: int) -> Row:
+    path, known = tuple(listed(message.path)), tuple(listed(message.known))
+    if message.kind > max_kind:
+        raise InvalidArgument.of("rows.shapes.kind", f"at most {max_kind}", str(message.kind))
+    are_names = all(0 < len(name) <= MAX_NAME_LENGTH for name in path + known)
+    if not (are_names and 0 < len(path) <= MAX_REGIONS and len(known) <= MAX_REGIONS):
+        raise InvalidArgument.of("rows.shapes.path", f"1 to {MAX_REGIONS} names of regions", "others")
+    return Row(message.kind, "", 0, 0, path, known=known)

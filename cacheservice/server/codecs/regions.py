@@ -1,0 +1,85 @@
+"""Encodes and decodes the requests of replication between regions. Decoding raises InvalidArgument."""
+
+from __future__ import annotations
+
+from collections.abc import Sized
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_BATCH
+from cacheservice.node.operations import Change
+from cacheservice.node.outbox.messages import Action, Cursor, Request, Response
+from cacheservice.node.region_rows import PREFIX, WARMING
+from cacheservice.server.codecs import decode, region_rows, replication
+from cacheservice.server.codecs.columns import are_plain, listed
+from cacheservice.v1 import peer_pb2
+
+
+def request_to_proto(request: Request, now: int) -> peer_pb2.RegionRequest:
+    message = peer_pb2.RegionRequest(
+        action=request.action,
+        region=request.region,
+        names=[row.name for row in request.rows],
+        clocks=request.clocks,
+        cursor=_cursor_to_proto(request.cursor if request.action is Action.PULL else None),
+    )
+    region_rows.fill(message.rows, request.rows)
+    replication.fill(message.entries, request.entries, now)
+    return message
+
+
+def request_from_proto(message: peer_pb2.RegionRequest, now: int, bounds: decode.Bounds) -> Request:
+    """An entry that violates `bounds` is left out, so that its row only removes the older one."""
+    if not 1 <= message.action <= len(Action):
+        raise InvalidArgument.of("action", f"1 to {len(Action)}", str(message.action))
+    _check_sizes(names=message.names, clocks=message.clocks)
+    names = listed(message.names)
+    rows = list(filter(None, region_rows.from_proto(message.rows, names, WARMING)))
+    if len(rows) != len(names):
+        raise InvalidArgument.of("rows", f"as many as names, {len(names)}", str(len(rows)))
+    for row in rows if names and not are_plain(names) else ():
+        if row.name or row.kind != PREFIX:
+            decode.key_(row.name, "names")
+    entries, cursor = _entries(message.entries, now, bounds), _cursor(message.cursor)
+    return Request(Action(message.action), message.region, rows, entries, dict(message.clocks), cursor)
+
+
+def response_to_proto(response: Response, now: int) -> peer_pb2.RegionResponse:
+    message = peer_pb2.RegionResponse(
+        refused=response.refused, clocks=response.clocks, cursor=_cursor_to_proto(response.cursor)
+    )
+    replication.fill(message.entries, response.entries, now)
+    return message
+
+
+def response_from_proto(message: peer_pb2.RegionResponse, now: int, bounds: decode.Bounds) -> Response:
+    _check_sizes(refused=message.refused, clocks=message.clocks)
+    if (latest := max(message.clocks.values(), default=0)) > decode.MAX_AGE_MS:
+        raise InvalidArgument.of("clocks", f"at most {decode.MAX_AGE_MS}", str(latest))
+    entries = _entries(message.entries, now, bounds)
+    cursor = _cursor(message.cursor) if message.HasField("cursor") else None
+    return Response(listed(message.refused), dict(message.clocks), entries, cursor)
+
+
+def _entries(message: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change]:
+    _check_sizes(entries=range(replication.size_of(message)))
+    changes = filter(None, replication.from_proto(message, now, bounds))
+    return [change for change in changes if change.patch is None and change.version < decode.MAX_VERSION]
+
+
+def _check_sizes(**fields: Sized) -> None:
+    for field, items in fields.items():
+        if len(items) > MAX_BATCH:
+            raise InvalidArgument.of(field, f"at most {MAX_BATCH} elements", str(len(items)))
+
+
+def _cursor_to_proto(cursor: Cursor | None) -> peer_pb2.RegionCursor | None:
+    if cursor is None:
+        return None
+    position = cursor.position.to_bytes(16)
+    return peer_pb2.RegionCursor(
+        part=cursor.part, node_id=cursor.node_id, position=position, offset=cursor.offset
+    )
+
+
+def _cursor(message: peer_pb2.RegionCursor) -> Cursor:
+    return Cursor(message.part, message.node_id, int.from_bytes(message.position[:16]), message.offset)

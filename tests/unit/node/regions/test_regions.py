@@ -1,0 +1,241 @@
+"""Small clusters in virtual time, whose links carry the real encoding with 80 ms of delay."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Self
+
+import pytest
+
+from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import TO_LOAD, Delete, Increment, Operation, RateLimit, Result, Set
+from cacheservice.node.outbox.messages import Action, PeerStatus, RegionsConfig, Request, Response
+from cacheservice.node.region_rows import GAP, REMOVAL, WARMING, Row
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.server.codecs import regions as codec
+from cacheservice.server.codecs.decode import Bounds
+from tests.unit.node.cluster import Cluster
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+COPY, INVALIDATE = NamespacePolicy(regions=RegionMode.COPY), NamespacePolicy(regions=RegionMode.INVALIDATE)
+NAMESPACES = Namespaces(by_name={"c": COPY, "i": INVALIDATE})
+BOUNDS = Bounds(1_000, 2)
+KEYS = [f"c:{number}" for number in range(20)]
+
+
+class World:
+    def __init__(self, names: Iterable[str] = ("eu", "us"), queue_bytes: int = 1 << 20) -> None:
+        self.clusters: dict[str, Cluster] = {}
+        self.cut: set[str] = set()
+        """Cut links, as "eu-us"."""
+        self.requests: list[Request] = []
+        self._names, self._queue_bytes = list(names), queue_bytes
+
+    async def start(self) -> Self:
+        for name in self._names:
+            await self.add(name)
+        await self.quiet()
+        return self
+
+    async def add(self, name: str, namespaces: Namespaces = NAMESPACES) -> None:
+        config = RegionsConfig(name, tuple(each for each in self._names if each != name), self._queue_bytes)
+        cluster = self.clusters[name] = Cluster(namespaces=namespaces, regions=config)
+        cluster.region_transport = self
+        await cluster.start("n1", "n2")
+
+    async def call(self, region: str, request: Request, *, timeout_ms: int) -> Response:
+        if region not in self.clusters or "-".join(sorted((region, request.region))) in self.cut:
+            raise PeerUnreachable(region, "cut", maybe_executed=False)
+        self.requests.append(request)
+        now, nodes = self.clusters[region].clock.now_ms, self.clusters[region].nodes
+        sent = codec.request_to_proto(request, now())
+        await asyncio.sleep(0.08)
+        regions = list(nodes.values())[len(self.requests) % len(nodes)].regions
+        assert regions is not None
+        try:
+            response = await regions.handle(codec.request_from_proto(sent, now(), BOUNDS), timeout_ms)
+        except CacheServiceError as error:
+            raise PeerUnreachable(region, error.message, maybe_executed=True) from None
+        returned = codec.response_to_proto(response, now())
+        await asyncio.sleep(0.08)
+        return codec.response_from_proto(returned, now(), BOUNDS)
+
+    def statuses(self) -> list[PeerStatus]:
+        nodes = [node for cluster in self.clusters.values() for node in cluster.nodes.values()]
+        return [status for node in nodes if node.regions for status in node.regions.status()]
+
+    async def quiet(self) -> None:
+        """Heals all links, and waits until nothing is left to send."""
+        self.cut.clear()
+        async with asyncio.timeout(60):
+            while any(each.rows or each.has_gap or each.is_warming for each in self.statuses()):
+                await asyncio.sleep(0.25)
+
+    async def do(self, region: str, *operations: Operation) -> list[Result]:
+        return await self.clusters[region].execute(min(self.clusters[region].nodes), *operations)
+
+    async def load(self, region: str, key: str, value: bytes) -> None:
+        lease = (await self.clusters[region].read("n1", key, lease=TO_LOAD)).lease
+        assert lease is not None
+        await self.do(region, Set(key, value, lease_token=lease.token))
+
+    async def values(self, *keys: str) -> list[bytes | None]:
+        """Returns the values in the first region, then those in the second, and so on."""
+        clusters = self.clusters.values()
+        return [value for each in clusters for value in await each.values(min(each.nodes), keys)]
+
+
+async def test_each_mode_lets_its_own_changes_travel() -> None:
+    world = await World().start()
+    for key in ("i:written", "i:loaded", "i:missed", "c:loaded"):
+        await world.load("us", key, b"us")
+    await world.load("eu", "i:loaded", b"eu")
+    await world.do("eu", *(Set(key, b"eu", 60_000) for key in ("c:written", "i:written", "local")))
+    await world.do("eu", Set("i:missed", b"eu", if_present=True))
+    await world.quiet()
+    assert await world.values("c:written", "c:loaded") == [b"eu", b"us"] * 2
+    assert await world.values("i:written", "i:missed", "local") == [b"eu", None, b"eu", None, None, None]
+    assert await world.values("i:loaded") == [b"eu", b"us"]
+    here, there = [(await each.read("n1", "c:written")).ttl_ms for each in world.clusters.values()]
+    assert here - 200 < there <= here
+
+
+async def test_in_a_cut_removals_beat_writes_and_writes_beat_loads() -> None:
+    world = await World().start()
+    world.cut.add("eu-us")
+    await world.do("eu", Delete("c:1"), Set("c:2", b"eu"), Set("c:3", b"eu"))
+    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+    await asyncio.sleep(1)
+    await world.do("us", Set("c:1", b"us"), Set("c:2", b"us"), Set("c:4", b"us", tags=("t",)))
+    await world.load("us", "c:3", b"us")
+    await world.quiet()
+    assert await world.values("c:1", "c:2", "c:3", "c:4") == [None, b"us", b"eu", None] * 2
+
+
+@pytest.mark.parametrize(("kind", "pattern"), [(FenceKind.TAG, "t"), (FenceKind.PREFIX, "c")])
+async def test_an_invalidation_spares_local_keys_and_later_writes(kind: FenceKind, pattern: str) -> None:
+    world = await World(("ap", "eu", "us")).start()
+    await world.do("us", *(Set(key, b"old", tags=("t",)) for key in ("c:1", "c:2", "cart")))
+    await world.quiet()
+    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(kind, pattern, 1_000)
+    await world.do("eu", Delete("c:2"), Set("c:2", b"new", tags=("t",)))
+    await world.quiet()
+    assert await world.values("c:1", "c:2") == [None, b"new"] * 3
+    assert await world.values("cart") == [None, None, b"old"]
+
+
+async def test_a_third_region_relays_a_write_as_a_removal_and_the_value_follows() -> None:
+    world = await World(("ap", "eu", "us")).start()
+    await world.do("us", Set("c:1", b"old"))
+    await world.quiet()
+    world.cut.add("eu-us")
+    await world.do("eu", Set("c:1", b"new"))
+    await asyncio.sleep(2)
+    assert await world.values("c:1") == [b"new", b"new", None]
+    await world.quiet()
+    assert await world.values("c:1") == [b"new"] * 3
+
+
+async def test_a_repeated_message_does_not_undo_a_deletion() -> None:
+    world = await World().start()
+    await world.do("eu", Set("c:1", b"old"))
+    await world.quiet()
+    late = world.requests[-1]
+    assert late.entries
+    await world.do("us", Delete("c:1"))
+    for seconds in (0, 1, 12):
+        await asyncio.sleep(seconds)
+        await world.call("us", late, timeout_ms=1_000)
+        assert await world.clusters["us"].values("n1", ["c:1"]) == [None]
+
+
+async def test_rows_outlive_all_nodes_that_held_them() -> None:
+    world = await World().start()
+    await world.do("eu", Set("c:tagged", b"old", tags=("t",)))
+    await world.quiet()
+    world.cut.add("eu-us")
+    eu = world.clusters["eu"]
+    await world.do("eu", *(Set(key, b"new") for key in KEYS))
+    await eu.nodes["n1"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+    for old, new in (("n1", "n3"), ("n2", "n4")):
+        eu.add(new)
+        await eu.settle()
+        eu.crash(old)
+        eu.gossip()
+        await eu.settle()
+    assert not any(each.has_gap for each in world.statuses())
+    await world.quiet()
+    assert await world.values("c:tagged", *KEYS) == [None, *[b"new"] * len(KEYS)] * 2
+
+
+async def test_after_an_overflow_only_the_differences_are_replaced() -> None:
+    world = await World(queue_bytes=2_500).start()
+    await world.do(
+        "us", Set("c:same", b"old"), Set("c:gone", b"old"), Set("c:0", b"old"), Set("local", b"old")
+    )
+    await world.load("us", "i:1", b"old")
+    await world.quiet()
+    world.cut.add("eu-us")
+    await world.do("eu", Delete("c:gone"), Delete("i:1"), *(Set(key, b"new") for key in KEYS))
+    assert max(each.queued_bytes for each in world.statuses()) <= 2_500
+    before = await world.clusters["us"].read("n1", "c:same")
+    await world.quiet()
+    assert await world.values("c:gone", "i:1", *KEYS) == [None, None, *[b"new"] * len(KEYS)] * 2
+    assert (await world.clusters["us"].read("n1", "c:same")).version == before.version
+    assert await world.values("local") == [None, b"old"]
+
+
+async def test_an_emptied_region_warms_itself() -> None:
+    world = await World().start()
+    await world.do("eu", *(Set(key, b"v") for key in [*KEYS, "i:1", "local"]))
+    await world.quiet()
+    for name in ("n1", "n2"):
+        world.clusters["us"].crash(name)
+    await world.add("us")
+    await world.quiet()
+    assert await world.values(*KEYS) == [b"v"] * 2 * len(KEYS)
+    assert await world.values("i:1", "local") == [b"v", b"v", None, None]
+
+
+async def test_the_receivers_mode_decides_if_the_modes_differ() -> None:
+    world = World()
+    await world.add("eu")
+    await world.add("us", Namespaces(by_name={"c": INVALIDATE}))
+    for key in ("c:1", "i:1"):
+        await world.load("us", key, b"us")
+        await world.do("eu", Set(key, b"eu"))
+    await world.quiet()
+    assert await world.values("c:1", "i:1") == [b"eu", b"eu", None, b"us"]
+    assert sum(each.mismatched for each in world.statuses()) >= 2
+
+
+async def test_counters_rate_limits_and_locks_need_a_local_namespace() -> None:
+    world = World()
+    await world.add("eu")
+    for key in ("c:", "i:", "local"):
+        lock = Set(f"{key}1", b"", 1_000, exact_ttl=True)
+        results = await world.do("eu", lock, Increment(f"{key}2"), RateLimit(f"{key}3", 1, 1_000, 1))
+        assert [isinstance(each, InvalidArgument) for each in results] == [key != "local"] * 3
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        Request(Action.DELIVER, "eu"),
+        Request(Action.SHARE, "us"),
+        Request(Action.DELIVER, "us", [Row(WARMING, "us", 1, 1, ("us",))]),
+        Request(Action.DELIVER, "us", [Row(REMOVAL, "c:1", 1, 1, ("eu", "us"))]),
+        Request(Action.DELIVER, "us", [Row(kind, "eu", 1, 1, ("us",)) for kind in (REMOVAL, GAP)]),
+    ],
+)
+async def test_what_no_region_sends_is_rejected(sent: Request) -> None:
+    world = World()
+    await world.add("eu")
+    regions = world.clusters["eu"].nodes["n1"].regions
+    assert regions is not None
+    with pytest.raises(InvalidArgument):
+        await regions.handle(sent, 1_000)
