@@ -128,6 +128,7 @@ nav:
       - repository/ARCHITECTURE.md
       - Replication: design/replication.md
       - Consistency state: design/consistency-state.md
+      - Regions: design/regions.md
       - Membership: design/membership.md
       - Storage engine: design/storage.md
       - Transports: design/transports.md

@@ -38,6 +38,8 @@ class Manifest(BaseModel):
     """The node's hybrid logical clock when that snapshot began."""
     is_final: bool = False
     """Whether that snapshot was taken after all nodes had stopped accepting writes."""
+    is_outbox_empty: bool = False
+    """With `is_final`: whether the other regions had acknowledged all changes that the node knew."""
     durable: dict[str, bool] = {}
     """Whether writes wait for the journal, by namespace; "" stands for all other keys."""
 

@@ -274,6 +274,8 @@ class Restorer:
         restored = FINAL if manifest.is_final else manifest.version or self.snapshot_ms
         has_gap = await self._check_gap(node, folder)
         await self._open_intent_log(node.shard, folder.intents_path)
+        if node.regions is not None:
+            node.regions.was_empty = manifest.is_final and manifest.is_outbox_empty
         await recovery.finish(
             restored if is_restored else min(self.snapshot_ms, INCOMPLETE),
             has_gap=has_gap,

@@ -345,9 +345,12 @@ class Snapshots:
                 stop = self._stop = ClusterStop(node)
                 await self._write_or_log(node)
                 if self.stats.written > written and stop.observe(node.ownership.configuration):
+                    is_empty = node.regions is None or node.regions.is_empty
                     with suppress(OSError):
                         # In the thread of the votes, so that it cannot overtake one that clears the flag.
-                        await asyncio.wrap_future(self._voting.submit(manifest.update, is_final=True))
+                        await asyncio.wrap_future(
+                            self._voting.submit(manifest.update, is_final=True, is_outbox_empty=is_empty)
+                        )
         except TimeoutError:
             _log.error("there was no time for a final snapshot; the previous one is kept")
             # If the volume hangs, the cancellation never completes.

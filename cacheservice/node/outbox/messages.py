@@ -14,7 +14,7 @@ TIMEOUT_MS = 10_000
 """Time after which a request between regions is given up, and its values are no longer accepted."""
 BATCH_ROWS = 1_000
 BATCH_BYTES = 256 << 10
-"""Maximum size of the keys and entries in a message, unless it has only one entry."""
+"""Size of the keys and entries at which a message is full. A single entry may be larger."""
 
 
 @dataclass(frozen=True, slots=True)

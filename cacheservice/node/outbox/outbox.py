@@ -30,13 +30,17 @@ UNNEEDED: Final = -PENDING
 class Slot:
     """The latest row of one kind and name. Removals from different regions have separate slots."""
 
-    __slots__ = ("acked_at", "is_committed", "lingers", "row", "size")
+    __slots__ = ("acked_at", "earlier", "floor", "is_committed", "lingers", "row", "size")
 
     def __init__(self, row: Row, peers: int, lingers: bool) -> None:
         self.row = row
         self.acked_at = [UNNEEDED] * peers
         """By `Peer.index`, when this node learned that the region has applied the row."""
         self.is_committed = False
+        self.earlier: Change | None = None
+        """While the row is being committed: the latest committed value, so that a hot key's values travel."""
+        self.floor = 0
+        """The highest version that was committed or received."""
         self.lingers = lingers
         self.size = SLOT_BYTES + text_bytes(row.name)
 
@@ -124,6 +128,8 @@ class Outbox:
         else:
             self._uncount(slot)
             slot.row, slot.is_committed = row, False
+        if len(row.path) > 1:
+            slot.earlier, slot.floor = None, row.version
         self.size += slot.size
         is_addressed = row.kind >= GAP and len(row.path) == 1
         for peer in self.peers:
@@ -155,9 +161,12 @@ class Outbox:
             slot = self.slot_of(row)
             if slot is not None:
                 if not isinstance(acks[position], int):
+                    slot.earlier = None
                     self.share(slot)
                 elif slot.row is row:
-                    slot.is_committed = True
+                    slot.is_committed, slot.earlier, slot.floor = True, None, row.version
+                elif row.kind == VALUE and slot.floor < row.version == change.version:
+                    slot.earlier, slot.floor = change, row.version
                 self.queue(slot)
 
     def acknowledge(self, peer: Peer, slot: Slot, now: int) -> None:

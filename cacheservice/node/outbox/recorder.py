@@ -80,7 +80,7 @@ class Recorder:
                 return change
         # A write that found nothing to change here may still outdate the entry in another region.
         change = change or self._shard.confirmation(key)
-        self._add(change, REMOVAL, self._shard.next_version(), mode, now)
+        self._add(change, REMOVAL, change.version if is_new else self._shard.next_version(), mode, now)
         return change
 
     def on_replicated(self, changes: Sequence[Change], acks: Future[Any]) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.messages import BATCH_BYTES
+from cacheservice.node.outbox.messages import BATCH_BYTES, BATCH_ROWS
 from cacheservice.node.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot
 from cacheservice.node.region_rows import TAG, VALUE, Row
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import Packed, tags_of, version_of
+from cacheservice.store import Packed, split_value, tags_of, unpack, version_of
 
 
 def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
@@ -36,20 +36,23 @@ class Batch:
         """The positions of the rows whose values have to follow later."""
 
     def fill(self, queue: Queue, max_rows: int, now: int) -> None:
+        """Takes about `max_rows`. The rest of a transaction follows as removals, to hide its old values."""
         self._read_at = now
         for slot in queue.slots:
-            row = slot.row
-            packed = self._value_of(row, now)
+            earlier = self._earlier_value(slot)
+            row = slot.row if earlier is None or earlier.row is None else earlier.row
+            packed = self._value_of(row, now) if earlier is None else earlier.packed
             size = len(row.name) + (0 if packed is None else len(packed))
-            if len(self.rows) == max_rows or (self.rows and self.size + size > BATCH_BYTES):
+            is_full = len(self.rows) >= max_rows or (len(self.rows) > 0 and self.size + size > BATCH_BYTES)
+            if is_full and not self._ends_within_transaction(row):
                 break
-            if packed is not None and self._may_travel(slot, packed):
+            if packed is not None and not is_full and (earlier is not None or self._may_travel(slot, packed)):
                 self.entries.append(Change(row.name, row.version, packed))
             elif packed is not None:
                 self._withheld.add(len(self.rows))
             self.rows.append(row)
             self._slots.append(slot)
-            self.size += size
+            self.size += len(row.name) if is_full else size
         for slot in self._slots:
             del queue.slots[slot]
 
@@ -68,6 +71,21 @@ class Batch:
             elif slot in self._peer.pending:
                 self._peer.pending[slot] = max(self._peer.pending[slot], self._read_at)
         return again
+
+    def _ends_within_transaction(self, following: Row) -> bool:
+        has_room = len(self.rows) < 2 * BATCH_ROWS and self.size < 2 * BATCH_BYTES
+        return has_room and following.is_same(self.rows[-1])
+
+    def _earlier_value(self, slot: Slot) -> Change | None:
+        """Returns `Slot.earlier`, unless a removal may have followed it."""
+        packed = None if slot.earlier is None else slot.earlier.packed
+        if packed is None:
+            return None
+        outbox, head = self._outbox, unpack(split_value(packed)[0])
+        cleared_at = max(
+            outbox.cleared_at(self._peer, slot.row.name, head.tags), outbox.compared_at(self._peer)
+        )
+        return slot.earlier if max(cleared_at, outbox.horizon) < head.created else None
 
     def _value_of(self, row: Row, now: int) -> Packed | None:
         if row.kind != VALUE or len(row.path) > 1:  # Only its origin sends a value.

@@ -141,9 +141,15 @@ class Comparison:
                 if not self._is_wanted(job):
                     return
                 job.position = position
-            # Near caches may have entries that all nodes have evicted.
-            shard.changes.invalidated(Fence(FenceKind.PREFIX, "", shard.next_version()))
+            self._outdate_evicted()
         job.is_done = True
+
+    def _outdate_evicted(self) -> None:
+        """Evicted entries were not compared, but near caches and the latest snapshot may still have them."""
+        shard, version = self._shard, self._shard.next_version()
+        shard.changes.invalidated(Fence(FenceKind.PREFIX, "", version))
+        if shard.intents is not None and any(part.stats.evictions for part in shard.store.parts.values()):
+            shard.intents.fenced(Fence(FenceKind.SHARED_PREFIX, "", version))
 
     async def _compare(self, gap: Row, keys: list[str]) -> None:
         """Asks the gap's origin, or else a region that has compared its own entries already."""

@@ -88,7 +88,7 @@ class Custody:
             await asyncio.sleep(PAUSE_SECONDS)
 
     def term_began(self, before: Configuration, *, is_restored: bool) -> None:
-        """`is_restored`: this is the node's first term after a restart from its disk."""
+        """`is_restored`: this is the node's first term after a restart that may have lost rows."""
         outbox, ownership, current = self._outbox, self._ownership, self._ownership.configuration
         outbox.horizon = self._clock.now_ms()
         self.backups.max_bytes = self._backup_bytes * max(1, current.volatile.copies - 1)

@@ -66,6 +66,8 @@ class Regions:
         self._agreement = agreement
         self._primary = primary
         self._has_joined = False
+        self.was_empty = False
+        """Whether the node's previous process is known to have stopped with `is_empty`."""
         self.outbox = outbox = Outbox(config, clock)
         self.recorder = Recorder(shard, clock, outbox)
         self._members = members = Members(node_id, ownership, transport, self.handle_member)
@@ -98,12 +100,20 @@ class Regions:
         current = self._ownership.configuration
         is_first = self._ownership.joined > 0 and not self._has_joined
         self._has_joined |= is_first
-        self.custody.term_began(before, is_restored=is_first and has_served)
+        is_founding = current.volatile.forks[0] == current.first_version
+        has_disk = has_served or (self._agreement.restored > 0 and not is_founding)
+        self.custody.term_began(before, is_restored=is_first and has_disk and not self.was_empty)
         if has_diverged:
             self.outbox.lose(self.outbox.peers)
-        if is_first and current.volatile.forks[0] == current.first_version:
+        if is_first and is_founding:
             for peer in self.outbox.peers:
                 self._warming.begin(peer.name)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether this node knows that it holds no change that another region lacks, even as a replica."""
+        has_rows = self.custody.backups.size or any(each.rows for each in self.status())
+        return (self._has_joined or self.was_empty) and not (has_rows or self.custody.has_backlog)
 
     def status(self) -> list[PeerStatus]:
         return list(map(self._status_of, self.outbox.peers))

@@ -10,9 +10,20 @@ import pytest
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import TO_LOAD, Delete, Increment, Operation, RateLimit, Result, Set
+from cacheservice.node.operations import (
+    TO_LOAD,
+    Delete,
+    Increment,
+    Operation,
+    RateLimit,
+    Result,
+    Set,
+    Transaction,
+)
 from cacheservice.node.outbox.messages import Action, PeerStatus, RegionsConfig, Request, Response
 from cacheservice.node.region_rows import GAP, REMOVAL, WARMING, Row
+from cacheservice.node.regions import regions as wiring
+from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.server.codecs import regions as codec
@@ -151,6 +162,36 @@ async def test_a_repeated_message_does_not_undo_a_deletion() -> None:
         await asyncio.sleep(seconds)
         await world.call("us", late, timeout_ms=1_000)
         assert await world.clusters["us"].values("n1", ["c:1"]) == [None]
+
+
+async def test_a_key_that_always_has_a_write_in_flight_is_no_miss_elsewhere() -> None:
+    world = await World().start()
+    await world.do("eu", Set("c:hot", b"0"))
+    await world.quiet()
+    world.clusters["eu"].response_ms = 35
+    seen = []
+    async with asyncio.TaskGroup() as writes:
+        for number in range(1, 40):
+            writes.create_task(world.do("eu", Set("c:hot", b"%d" % number)))
+            await asyncio.sleep(0.01)
+            seen.append(int((await world.clusters["us"].read("n1", "c:hot")).value or -1))
+    assert seen == sorted(seen)
+    assert seen[-1] > 20
+
+
+async def test_a_full_batch_names_all_keys_of_its_last_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(keyspace: Keyspace) -> list[bytes]:
+        for key in keys:
+            keyspace.set(key, b"v")
+        return []
+
+    monkeypatch.setattr(wiring, "BATCH_ROWS", 2)
+    world, keys = await World().start(), [f"c:{{t}}{number}" for number in range(3)]
+    world.requests.clear()
+    await world.do("eu", Transaction({}, dict.fromkeys(keys), run, None))
+    await world.quiet()
+    assert [row.name for row in world.requests[0].rows] == keys
+    assert await world.values(*keys) == [b"v"] * 6
 
 
 async def test_rows_outlive_all_nodes_that_held_them() -> None:
