@@ -116,7 +116,11 @@ class Stream:
 
     def read(self) -> bytes | None:
         """Returns the next message, or None if there is none yet."""
-        message = self._cursor.read_message()
+        try:
+            message = self._cursor.read_message()
+        except psycopg2.Error as error:
+            # After a clean shutdown of the server, the message is only "no COPY in progress".
+            raise psycopg2.OperationalError(f"the stream has ended: {error}") from error
         return None if message is None else message.payload
 
     def wait(self, seconds: float) -> None:

@@ -12,9 +12,10 @@ from typer.testing import CliRunner
 
 from cacheservice import SyncClient
 from cacheservice.cli.main import app
-from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.testing import LocalCluster, NodeProcess, wait_until
 from cacheservice.testing.follower import FollowerProcess
 from cacheservice.testing.postgres import Postgres
+from tests.certificates import NAME, Authority, flags_of, settings_of
 from tests.documents import ROOT, blocks_of
 
 Check = Callable[..., Any]
@@ -129,3 +130,22 @@ def test_the_guide_works_for_a_role_without_rights_on_tables(
         assert follower.process.wait() == 0
     assert "invalidated all entries of public.users" in follower.log.read_text()
     assert "secret" not in follower.log.read_text()
+
+
+def test_each_right_in_the_cache_is_checked(database: Postgres, tmp_path: Path) -> None:
+    own = "cacheservice-follow:"
+    needed = {"read": [own], "write": [own, "u:"], "invalidate": ["u:", "tag:", "page:"]}
+    omissions = [None, *((right, prefix) for right, prefixes in needed.items() for prefix in prefixes)]
+    lines = [f"nodes.certificates = ['{NAME}']"]
+    for number, omitted in enumerate(omissions):
+        lines += [f"[applications.a{number}]", f"certificates = ['a{number}.test']"]
+        lines += [f"{right} = {[p for p in needed[right] if (right, p) != omitted]}" for right in needed]
+    access, mapping, authority = tmp_path / "access.toml", tmp_path / "m.toml", Authority()
+    access.write_text("\n".join(lines))
+    mapping.write_text("tables.users = {keys = ['u:{id}'], tags = ['tag:{id}'], tagged_prefixes = ['page:']}")
+    with LocalCluster(1, access_file=access, **settings_of(authority.issue(tmp_path))) as cluster:
+        command = ["follow", database.url, "--check", f"--mapping={mapping}", "--target", *cluster.addresses]
+        for number, omitted in enumerate(omissions):
+            tls = authority.issue(tmp_path / "client", f"a{number}.test")
+            done = CliRunner().invoke(app, [*command, *flags_of(tls)])
+            assert ("the cache refuses" if omitted else "ready") in done.output, omitted
