@@ -90,6 +90,7 @@ nav:
           - Security: operations/security.md
           - operations/tls.md
           - operations/proxies.md
+          - Regions: operations/regions.md
       - Maintain:
           - Monitoring: operations/monitoring.md
           - operations/upgrading.md

@@ -61,9 +61,10 @@ _UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
 _NAMESPACES_SHOWN = 10
 _BIG_KEYS_SHOWN = 5
 _CALLER_COLUMNS = ("caller", "hits", "misses", "hit ratio", "database time saved")
+_REGION_COLUMNS = ("region", "node", "state", "lag, s", "queued", "sent", "received", "gaps")
 _SLOW_CALLS_PER_REASON = 5
 """Maximum number of slow calls that are shown for each reason."""
-_NON_COUNTER_FIELDS = ("node_id", "parts", "namespaces", "callers", "slow_calls")
+_NON_COUNTER_FIELDS = ("node_id", "parts", "namespaces", "callers", "slow_calls", "regions")
 """Fields of StatsResponse that `stats` omits from its table of counters."""
 _NAMESPACE_COLUMNS = (
     "namespace",
@@ -145,6 +146,7 @@ def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
     if any(usage.caller for response in found for usage in response.callers):
         print()
         print_table(_CALLER_COLUMNS, _caller_rows(found))
+    _print_regions(found)
     if largest:
         print()
         print_table(("big key", "bytes", "nodes"), [big.row() for big in largest])
@@ -155,6 +157,22 @@ def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
         print_table(SLOW_CALL_COLUMNS, slow_call_rows(found, _SLOW_CALLS_PER_REASON))
     print(f"overall hit ratio: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
     exit_if_incomplete(failures)
+
+
+def _print_regions(found: Sequence[StatsResponse]) -> None:
+    rows: list[tuple[str, ...]] = []
+    errors: dict[str, str] = {}
+    for response in found:
+        for peer in response.regions:
+            counts = (f"{count:,}" for count in (peer.queued_changes, peer.sent, peer.received, peer.gaps))
+            rows.append((peer.region, response.node_id, peer.state, f"{peer.lag_seconds:,.2f}", *counts))
+            if peer.error:
+                errors[peer.region] = peer.error
+    if rows:
+        print()
+        print_table(_REGION_COLUMNS, sorted(rows))
+    for region, error in errors.items():
+        print(f"region {region}: {error!r}")
 
 
 async def _stats_and_big_keys(

@@ -39,6 +39,7 @@ from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.control.admin import AdminServicer, Drained
 from cacheservice.server.control.cluster import ClusterServicer
 from cacheservice.server.control.peer import PeerServicer
+from cacheservice.server.control.region import RegionServicer
 from cacheservice.server.founding import reason_to_wait
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
@@ -68,7 +69,9 @@ from cacheservice.server.process.background import (
 from cacheservice.server.process.memory import NodeBuffers, configure_gc
 from cacheservice.server.pubsub import PubSub
 from cacheservice.server.readiness import Health, Readiness
+from cacheservice.server.regions.links import RegionLinks, flush
 from cacheservice.server.scan import ClusterScan
+from cacheservice.server.telemetry.region_stats import region_stats
 from cacheservice.server.telemetry.telemetry import VERSION, NodeTelemetry
 from cacheservice.server.watch import Watches
 
@@ -179,6 +182,7 @@ class NodeServer:
             self._bounds,
             awaits_disk,
         )
+        self._links = RegionLinks(settings, clock, self._bounds, self._buffers.of_clients)
         self._gossip = Gossip(
             core,
             settings.cluster_id,
@@ -213,6 +217,7 @@ class NodeServer:
             self._settled,
             process=random.SystemRandom().randrange(1, 1 << 61),
             storage=self._snapshots.vote_storage(vote_to_bytes, vote_from_bytes),
+            region_transport=self._links,
         )
         self._transport.route_by(self._node.ring_epoch())
         self._lifelines = Lifelines(
@@ -232,6 +237,7 @@ class NodeServer:
             self._buffers,
             self._snapshots.stats,
             self._pubsub.topics,
+            self._links,
         )
         await self._http_server.start()
         self._redis.serve(self._gateway)
@@ -245,6 +251,8 @@ class NodeServer:
             "snapshots": partial(self._snapshots.run, self._node),
             "journal": self._snapshots.run_journal,
         }
+        if self._node.regions is not None:
+            loops["regions"] = self._node.regions.run
         if self._access.is_limited:
             loops["access"] = partial(self._access.run, self._server.end_calls, self._channels.end_refused)
             loops["quotas"] = Quotas(store, clock, self._access.quotas, self._access.evicted).run
@@ -359,6 +367,7 @@ class NodeServer:
             await self._http_server.close()
             await self._gossip.stop()
             await self._lifelines.close()
+            await self._links.close()
             await self._channels.close()
 
     async def _bind(self) -> str:
@@ -403,7 +412,16 @@ class NodeServer:
         self._cluster = ClusterServicer(node, self._gossip, settings, admission)
         ask = partial(relay, self._gossip, self._channels)
         admin = AdminServicer(
-            node, gateway, settings, admission, clock, self.drain, slow_calls.slowest, self._snapshots, ask
+            node,
+            gateway,
+            settings,
+            admission,
+            clock,
+            self.drain,
+            slow_calls.slowest,
+            self._snapshots,
+            ask,
+            partial(region_stats, node),
         )
         self._peer = PeerServicer(
             node,
@@ -426,6 +444,9 @@ class NodeServer:
             services.CLUSTER: self._cluster,
             services.ADMIN: admin,
             services.PEER: self._peer,
+            services.REGION: RegionServicer(
+                node, settings, self._bounds, self._access, admission, self._links.payloads
+            ),
             services.HEALTH: HealthServicer(self._health),
         }
         methods = services.service_methods(servicers) | services.reflection_methods()
@@ -441,6 +462,8 @@ class NodeServer:
         await self._hand_over()
         if not self.name_taken.done():
             was_complete = self._node.is_drained
+            if self._node.regions is not None:
+                await flush(self._node.regions.status, lambda: self._drains_until)
             await self._snapshots.write_final(self._node, self._drains_until)
             if was_complete and not self._node.is_drained:
                 # Other nodes have started meanwhile.

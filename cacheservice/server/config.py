@@ -421,7 +421,8 @@ class Settings(LoadSettings, BaseSettings):
     value (copy). Applies to namespaces without settings of their own; the others have the setting regions."""
     region_queue_bytes: Annotated[Size, Field(ge=64 * KiB)] = ByteSize(16 * MiB)
     """Memory in each worker for the keys whose changes other regions still lack. Beyond it, those regions
-    later compare or remove whole namespaces."""
+    later compare or remove whole namespaces. With the copies of other nodes' queues and recently sent keys,
+    a worker needs up to replication_factor + 0.5 times this."""
     region_warm_bytes_per_second: Annotated[Size, Field(ge=64 * KiB)] = ByteSize(8 * MiB)
     """Maximum rate at which a new or emptied region fetches entries from another one."""
     config: FilePath | None = None

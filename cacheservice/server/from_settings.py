@@ -7,12 +7,13 @@ import ssl
 from collections.abc import Callable, Sequence
 
 from cacheservice.node.node import NodeConfig
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.outbox.messages import RegionsConfig
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile
 from cacheservice.server.config import NamespaceSettings, Settings
-from cacheservice.server.services import FOR_NODES, FOR_OPERATORS, OPEN_TO_ALL
+from cacheservice.server.services import FOR_NODES, FOR_OPERATORS, FOR_REGIONS, OPEN_TO_ALL
 from cacheservice.store import PartitionedStore, Store
 
 _log = logging.getLogger(__name__)
@@ -29,10 +30,22 @@ def access_of(settings: Settings, own_names: Callable[[], Sequence[str]]) -> Acc
     """Creates the node's access control. `own_names` returns the names in the node's certificate."""
     path = settings.access_file
     file = None if path is None else AccessFile(path, own_names, settings.node_id)
-    return Access(file, open_to_all=OPEN_TO_ALL, for_nodes=FOR_NODES, for_operators=FOR_OPERATORS)
+    return Access(
+        file,
+        open_to_all=OPEN_TO_ALL,
+        for_nodes=FOR_NODES,
+        for_operators=FOR_OPERATORS,
+        for_regions=FOR_REGIONS,
+    )
 
 
 def node_config(settings: Settings) -> NodeConfig:
+    regions = RegionsConfig(
+        settings.region,
+        tuple(sorted(settings.regions)),
+        int(settings.region_queue_bytes),
+        int(settings.region_warm_bytes_per_second),
+    )
     return NodeConfig(
         settings.node_id,
         settings.min_members,
@@ -40,6 +53,7 @@ def node_config(settings: Settings) -> NodeConfig:
         forward_timeout_ms=round(settings.forward_timeout_seconds * 1_000),
         handoff_bytes_per_second=settings.handoff_rate,
         max_lease_waiters=settings.max_in_flight // 2,
+        regions=regions if regions.peers else None,
     )
 
 
@@ -127,6 +141,7 @@ def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
         journal=JournalMode[journal.upper()],
         is_compressed=(settings.compression or node.compression) == "dictionary",
         is_strict=is_strict,
+        regions=RegionMode[settings.regions.upper()],
     )
 
 

@@ -11,7 +11,15 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from cacheservice.rpc.server import Method, methods_of
-from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, peer_pb2, topics_pb2
+from cacheservice.v1 import (
+    admin_pb2,
+    cache_pb2,
+    cluster_pb2,
+    collections_pb2,
+    peer_pb2,
+    regions_pb2,
+    topics_pb2,
+)
 
 _REFLECTION_V1 = "grpc.reflection.v1.ServerReflection"
 CACHE = cache_pb2.DESCRIPTOR.services_by_name["CacheService"].full_name
@@ -20,15 +28,17 @@ TOPIC = topics_pb2.DESCRIPTOR.services_by_name["TopicService"].full_name
 CLUSTER = cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].full_name
 ADMIN = admin_pb2.DESCRIPTOR.services_by_name["AdminService"].full_name
 PEER = peer_pb2.DESCRIPTOR.services_by_name["PeerService"].full_name
+REGION = regions_pb2.DESCRIPTOR.services_by_name["RegionService"].full_name
 HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
 
-SERVICES = (CACHE, COLLECTION, TOPIC, CLUSTER, ADMIN, PEER, HEALTH, reflection.SERVICE_NAME)
+SERVICES = (CACHE, COLLECTION, TOPIC, CLUSTER, ADMIN, PEER, REGION, HEALTH, reflection.SERVICE_NAME)
 
 PRIORITY = (PEER, HEALTH)
 """Services whose calls do not wait for those of clients, or an overloaded node would be declared dead."""
 
 FOR_NODES = (PEER,)
 FOR_OPERATORS = (ADMIN,)
+FOR_REGIONS = (REGION,)
 OPEN_TO_ALL = (HEALTH, reflection.SERVICE_NAME, _REFLECTION_V1)
 """Services that need no credentials. With an access file, all other services need a known caller."""
 

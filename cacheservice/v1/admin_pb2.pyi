@@ -129,6 +129,7 @@ class StatsResponse(_message.Message):
     NAMESPACES_FIELD_NUMBER: _builtins.int
     CALLERS_FIELD_NUMBER: _builtins.int
     SLOW_CALLS_FIELD_NUMBER: _builtins.int
+    REGIONS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
@@ -211,6 +212,10 @@ class StatsResponse(_message.Message):
         of other nodes.
         """
 
+    @_builtins.property
+    def regions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RegionStats]:
+        """Replication between this node and each other region."""
+
     def __init__(
         self,
         *,
@@ -246,15 +251,86 @@ class StatsResponse(_message.Message):
         namespaces: _abc.Iterable[Global___NamespaceUsage] | None = ...,
         callers: _abc.Iterable[Global___CallerUsage] | None = ...,
         slow_calls: _abc.Iterable[Global___SlowCall] | None = ...,
+        regions: _abc.Iterable[Global___RegionStats] | None = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "parts", b"parts", "policy", b"policy", "refused", b"refused", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "parts", b"parts", "policy", b"policy", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatsResponse: _TypeAlias = StatsResponse  # noqa: Y015
+
+@_typing.final
+class RegionStats(_message.Message):
+    """One node's view of another region. Counters start at 0 when the node starts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REGION_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    LAG_SECONDS_FIELD_NUMBER: _builtins.int
+    QUEUED_CHANGES_FIELD_NUMBER: _builtins.int
+    QUEUED_BYTES_FIELD_NUMBER: _builtins.int
+    SENT_FIELD_NUMBER: _builtins.int
+    RECEIVED_FIELD_NUMBER: _builtins.int
+    DEFERRED_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
+    WARMED_FIELD_NUMBER: _builtins.int
+    MISMATCHED_FIELD_NUMBER: _builtins.int
+    region: _builtins.str
+    """The other region's name."""
+    state: _builtins.str
+    """"failing" if the last call failed, else "resyncing" after a gap, else "warming" or "streaming"."""
+    error: _builtins.str
+    """Why the last call failed."""
+    lag_seconds: _builtins.float
+    """Age of the oldest change that the region has not acknowledged; 0 if there is none."""
+    queued_changes: _builtins.int
+    """Changes that the region has not acknowledged."""
+    queued_bytes: _builtins.int
+    """Memory that these changes take."""
+    sent: _builtins.int
+    """Changes sent to the region."""
+    received: _builtins.int
+    """Changes received from the region."""
+    deferred: _builtins.int
+    """Changes that had to be sent again, mostly because they crossed another."""
+    gaps: _builtins.int
+    """Times that queued changes were lost, so that the region had to resynchronize."""
+    dropped: _builtins.int
+    """Entries removed here because they differed from the region's after a gap."""
+    warmed: _builtins.int
+    """Entries fetched from the region by warming."""
+    mismatched: _builtins.int
+    """Received changes whose namespace has another mode in the region."""
+    def __init__(
+        self,
+        *,
+        region: _builtins.str = ...,
+        state: _builtins.str = ...,
+        error: _builtins.str = ...,
+        lag_seconds: _builtins.float = ...,
+        queued_changes: _builtins.int = ...,
+        queued_bytes: _builtins.int = ...,
+        sent: _builtins.int = ...,
+        received: _builtins.int = ...,
+        deferred: _builtins.int = ...,
+        gaps: _builtins.int = ...,
+        dropped: _builtins.int = ...,
+        warmed: _builtins.int = ...,
+        mismatched: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deferred", b"deferred", "dropped", b"dropped", "error", b"error", "gaps", b"gaps", "lag_seconds", b"lag_seconds", "mismatched", b"mismatched", "queued_bytes", b"queued_bytes", "queued_changes", b"queued_changes", "received", b"received", "region", b"region", "sent", b"sent", "state", b"state", "warmed", b"warmed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RegionStats: _TypeAlias = RegionStats  # noqa: Y015
 
 @_typing.final
 class StorePart(_message.Message):

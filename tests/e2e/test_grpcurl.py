@@ -28,6 +28,7 @@ SERVICES = [
     f"{PACKAGE}.ClusterService",
     f"{PACKAGE}.CollectionService",
     f"{PACKAGE}.PeerService",
+    f"{PACKAGE}.RegionService",
     f"{PACKAGE}.TopicService",
     "grpc.health.v1.Health",
     "grpc.reflection.v1alpha.ServerReflection",

@@ -222,8 +222,18 @@ class Channel:
     signatures that generated stubs expect of a grpcio channel.
     """
 
-    def __init__(self, target: str, connector: Connector, traceparent: Callable[[], str] = str) -> None:
-        """`traceparent` returns the W3C trace header for each new unary call, or "" for none."""
+    def __init__(
+        self,
+        target: str,
+        connector: Connector,
+        traceparent: Callable[[], str] = str,
+        connect_seconds: float | None = None,
+    ) -> None:
+        """`traceparent` returns the W3C trace header for each new unary call, or "" for none.
+
+        `connect_seconds` limits one attempt to connect; the default is CONNECT_SECONDS.
+        """
+        self._connect_seconds = connect_seconds
         self._traceparent = traceparent
         self._target = target
         self._connector = connector
@@ -294,7 +304,7 @@ class Channel:
         loop = asyncio.get_running_loop()
         if (pause := self._retry_at - loop.time()) > 0:
             await asyncio.sleep(pause)
-        protocol = await self._connector.connect(self._target, CONNECT_SECONDS)
+        protocol = await self._connector.connect(self._target, self._connect_seconds or CONNECT_SECONDS)
         if not protocol.accepts_calls:
             self._retry_at = loop.time() + RECONNECT_PAUSE_SECONDS
         return protocol

@@ -52,8 +52,10 @@ class AdminServicer:
         slow_calls: Callable[[], Iterable[pb.SlowCall]],
         snapshots: Snapshots,
         relay: Callable[[pb.RelayRequest, float], Awaitable[pb.RelayResponse]],
+        regions: Callable[[], Iterable[pb.RegionStats]],
     ) -> None:
         self._relay = relay
+        self._regions = regions
         self._slow_calls = slow_calls
         self._snapshots = snapshots
         self._settings = settings
@@ -111,6 +113,7 @@ class AdminServicer:
                 if any(counters.reads)
             ],
             slow_calls=self._slow_calls(),
+            regions=self._regions(),
             ring_epoch=self._node.ring_epoch(),
         )
 

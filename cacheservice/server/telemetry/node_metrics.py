@@ -25,8 +25,10 @@ from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers, resident_bytes
+from cacheservice.server.regions.links import RegionLinks
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 from cacheservice.server.telemetry.redis_stats import RedisStats
+from cacheservice.server.telemetry.region_stats import collect_regions
 from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
@@ -78,8 +80,10 @@ class NodeMetrics:
         settings: Settings,
         certificates: Certificates | None,
         redis: RedisStats,
+        links: RegionLinks,
     ) -> None:
         self._redis = redis
+        self._links = links
         self._settings = settings
         self._certificates = certificates
         self._access = access
@@ -127,6 +131,8 @@ class NodeMetrics:
         self._process(series)
         if self._settings.redis_listen is not None:
             self._redis.collect(series)
+        if self._settings.regions:
+            collect_regions(series, self._node, self._links.traffic)
         series.histogram(
             "rpc.server.call.duration", "Duration of unary calls, on the server.", self._durations.calls
         )
@@ -560,10 +566,12 @@ class NodeMetrics:
         expiry: dict[str, float] = {}
         if self._access.is_limited:
             failed["access"] = int(self._access.reload_failed)
-        if self._certificates is not None:
-            # This reloads changed files, which otherwise happens only for a new connection.
-            expiry = {f"tls_{field}": end for field, end in self._certificates.expiry().items()}
-            failed["tls"] = int(self._certificates.reload_failed)
+        of_regions = {f"regions.{name}.tls": each for name, each in self._links.certificates.items()}
+        for name, certificates in {"tls": self._certificates, **of_regions}.items():
+            if certificates is not None:
+                # This reloads changed files, which otherwise happens only for a new connection.
+                expiry |= {f"{name}_{field}": end for field, end in certificates.expiry().items()}
+                failed[name] = int(certificates.reload_failed)
         series.gauge(
             "cacheservice.reload.failing",
             "",

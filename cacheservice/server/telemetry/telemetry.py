@@ -23,6 +23,7 @@ from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers
 from cacheservice.server.readiness import Health
+from cacheservice.server.regions.links import RegionLinks
 from cacheservice.server.telemetry.cluster_report import ClusterReport
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
 from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_environment
@@ -92,6 +93,7 @@ class NodeTelemetry:
         buffers: NodeBuffers,
         snapshots: SnapshotStats,
         topics: Topics,
+        links: RegionLinks,
     ) -> None:
         """Starts collecting metrics from the given components, and pushing them if configured."""
         if not self._is_enabled:
@@ -110,6 +112,7 @@ class NodeTelemetry:
             self._settings,
             self._certificates,
             self.redis,
+            links,
         )
         self._report = ClusterReport(self._settings, node, gossip, channels)
         self._delay.start()

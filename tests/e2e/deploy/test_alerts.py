@@ -119,6 +119,16 @@ SCENARIOS = {
     "hourly snapshots": Scenario(
         {"cacheservice_snapshot_interval_seconds": "3600x60", SNAPSHOT: "1x60", UPTIME: JUST_STARTED}
     ),
+    "a region is cut off": Scenario(
+        {'cacheservice_region_state{cacheservice_region_state="failing"}': "0x9 1x50"}, "RegionFails"
+    ),
+    "a region falls behind": Scenario({"cacheservice_region_lag_seconds": "0+5x60"}, "RegionLags"),
+    "a queue keeps overflowing": Scenario(
+        {'cacheservice_region_state{cacheservice_region_state="resyncing"}': "0x9 1x50"}, "RegionResyncs"
+    ),
+    "regions have different modes": Scenario(
+        {"cacheservice_region_mismatched_total": "0+9x60"}, "RegionSettingsDiffer"
+    ),
     "a file cannot be reloaded": Scenario({"cacheservice_reload_failing": "0x9 1x50"}, "ReloadFails"),
     "the key is replaced after its certificate": Scenario({"cacheservice_reload_failing": "0x9 1 0x49"}),
     "a month of validity": Scenario({EXPIRY: f"{30 * DAY}x60"}),

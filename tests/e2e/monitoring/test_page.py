@@ -253,3 +253,15 @@ async def test_the_demo_fails_no_read_when_a_node_is_killed(
     await browser_page.set_viewport_size({"width": 1_100, "height": round(bottom) + 27})
     await browser_page.screenshot(path=pictures / "page-node-down.png")
     assert await demo.wait() == 0
+
+
+async def test_a_region_that_cannot_be_reached_is_shown(stack: AsyncExitStack, browser_page: Page) -> None:
+    regions = {"us": {"address": "127.0.0.1:1"}}
+    node = await started(
+        stack, http_listen="127.0.0.1:0", region="eu", regions=regions, regions_default="copy"
+    )
+    async with Client(address_of(node), timeout=20) as cache:
+        await cache.set("k", b"v")
+    await browser_page.goto(f"http://127.0.0.1:{node.http_port}/")
+    await expect(browser_page.locator("#health")).to_contain_text("Replication to region us is failing")
+    await expect(browser_page.locator("#regions tr.bad td")).to_contain_text(["us", "failing"])

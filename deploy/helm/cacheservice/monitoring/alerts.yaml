@@ -204,6 +204,38 @@ groups:
           summary: "{{ $labels.instance }} has written no snapshot for {{ $value | humanizeDuration }}"
           description: After the loss of all nodes, its entries would be that old, or missing.
 
+      - alert: CacheserviceRegionFails
+        expr: max by (job, cacheservice_region_peer) (cacheservice_region_state{job=~".*cacheservice.*", cacheservice_region_state="failing"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Calls to region {{ $labels.cacheservice_region_peer }} fail"
+          description: That region may serve values that were replaced here. `cacheservice stats` shows the error.
+
+      - alert: CacheserviceRegionLags
+        expr: max by (job, cacheservice_region_peer) (cacheservice_region_lag_seconds{job=~".*cacheservice.*"}) > 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Region {{ $labels.cacheservice_region_peer }} is more than 10 seconds behind"
+          description: The link or that region is too slow for the rate of writes.
+
+      - alert: CacheserviceRegionResyncs
+        expr: max by (job, cacheservice_region_peer) (cacheservice_region_state{job=~".*cacheservice.*", cacheservice_region_state="resyncing"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Resynchronization with region {{ $labels.cacheservice_region_peer }} does not end"
+          description: The queue may overflow again and again. Raise region_queue_bytes.
+
+      - alert: CacheserviceRegionSettingsDiffer
+        expr: max by (job, cacheservice_region_peer) (increase(cacheservice_region_mismatched_total{job=~".*cacheservice.*"}[10m])) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A namespace has another mode in region {{ $labels.cacheservice_region_peer }}"
+          description: Give each namespace the same setting `regions` everywhere.
+
       - alert: CacheserviceReloadFails
         expr: cacheservice_reload_failing{job=~".*cacheservice.*"} == 1
         for: 2m

@@ -50,6 +50,9 @@ certificates = ["{NAME}"]
 [operators.anna]
 certificates = ["anna.test"]
 
+[regions.us]
+certificates = ["us.test"]
+
 [applications.shop]
 certificates = ["shop.test"]
 read = ["product:", "cart:"]

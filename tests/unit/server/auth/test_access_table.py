@@ -25,7 +25,8 @@ NODES = {NAME}
 OPERATORS = NODES | {"anna.test"}
 SHOP = OPERATORS | {"shop.test"}
 KNOWN = SHOP | {"token of web"}
-ALL = KNOWN | {"nobody.test", "token of nobody"}
+REGIONS = {"us.test"}
+ALL = KNOWN | REGIONS | {"nobody.test", "token of nobody"}
 
 CART = {"key": "cart:1"}
 LEASE = {**CART, "lease_token": bytes(16)}
@@ -76,6 +77,8 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("PeerService/Exchange", {}, NODES),
     ("PeerService/Gossip", {}, NODES),
     ("PeerService/Lifeline", {"header": {"cluster_id": "cacheservice", "to_node": "n1"}}, NODES),
+    ("RegionService/Synchronize", {"from_region": "us"}, NODES | REGIONS),
+    ("RegionService/Synchronize", {"from_region": "ap"}, NODES),
     ("Health/Check", {}, ALL),
     ("Health/Watch", {}, ALL),
     ("ServerReflection/ServerReflectionInfo", {"list_services": ""}, ALL),
@@ -90,10 +93,11 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
 ]
 """An rpc, a request, and who may make it."""
 IF_ALLOWED = {
+    "RegionService/Synchronize": StatusCode.FAILED_PRECONDITION,
     "PeerService/Gossip": StatusCode.INVALID_ARGUMENT,
     "AdminService/Snapshot": StatusCode.FAILED_PRECONDITION,
 }
-"""The status where it is not OK: the request has no sender, and the node no disk."""
+"""The status where it is not OK: the request has no sender, and the node no disk or regions."""
 BY_KEY = tuple(f"CacheService/{name}" for name in ("Batch", "Exchange", "RenewLeases"))
 """These succeed, with a result for each key."""
 
@@ -130,9 +134,9 @@ async def test_each_caller_may_do_what_the_file_says(
             call.cancel()
             if name in allowed:
                 assert status == IF_ALLOWED.get(rpc, StatusCode.OK), rpc
-            elif name not in KNOWN:
+            elif name not in KNOWN | REGIONS:
                 assert status == StatusCode.UNAUTHENTICATED, rpc
-            elif not rpc.startswith(BY_KEY):
+            elif name in REGIONS or not rpc.startswith(BY_KEY):
                 assert status == StatusCode.PERMISSION_DENIED, rpc
             elif rpc != "CacheService/RenewLeases":  # That one says only that the lease was not renewed.
                 assert b"PERMISSION_DENIED" in answer, rpc

@@ -48,7 +48,7 @@ METHODS: dict[str, MethodDescriptor] = {
     for service in import_module(f"{v1.__name__}.{module.name}").DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
-CLOSED = ("AdminService/", "PeerService/")
+CLOSED = ("AdminService/", "PeerService/", "RegionService/")
 """Services that no application may call."""
 EXCHANGE = "CacheService/Exchange"
 

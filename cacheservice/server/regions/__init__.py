@@ -1,0 +1,1 @@
+"""The network between regions. What they tell each other is decided in node/regions."""

@@ -1,0 +1,132 @@
+"""Calls other regions.
+
+Each batch is a unary call. It thus has an HTTP/2 flow-control window of its own, and the batches in flight do
+not wait for window updates, which take a round trip.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from google.protobuf.message import DecodeError
+
+from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.outbox.messages import TIMEOUT_MS, PeerStatus, Request, Response
+from cacheservice.rpc.channel import CallFailed, Channel, MemoryBudget, node_connector, stub
+from cacheservice.server.codecs import regions as codec
+from cacheservice.server.codecs.decode import Bounds
+from cacheservice.server.config import PEER_SLACK, RegionSettings, Settings
+from cacheservice.server.regions.payloads import Payloads
+from cacheservice.v1 import peer_pb2
+from cacheservice.v1 import regions_pb2 as pb
+from cacheservice.wire import from_call
+
+_log = logging.getLogger(__name__)
+
+CONNECT_SECONDS = 5.0
+"""Limit of an attempt to connect. DNS, TCP, TLS and HTTP/2 take a round trip each."""
+LOG_MS = 60_000
+"""Minimum interval between warnings about a region."""
+FLUSH_SECONDS = 10.0
+"""Longest time for which a stopping node waits for other regions."""
+_FLUSH_POLL_SECONDS = 0.02
+
+
+class _Link:
+    """The connection to a region. A failure replaces it, so that the balancer can choose another node."""
+
+    def __init__(self, peer: RegionSettings, max_bytes: int, budget: MemoryBudget) -> None:
+        self.address = peer.address
+        self.certificates = peer.certificates()
+        self.warns_at = 0
+        self.has_warned = False
+        self._connector = node_connector(max_bytes, self.certificates, budget)
+        self._retired: dict[Channel, asyncio.Task[None]] = {}
+        self._open()
+
+    async def call(self, request: pb.SynchronizeRequest, seconds: float) -> bytes:
+        """Returns the response's payload. Raises CacheServiceError or DecodeError."""
+        channel = self._channel
+        try:
+            response: pb.SynchronizeResponse = await self._stub.Synchronize(request, timeout=seconds)
+        except CallFailed as failure:
+            if channel is self._channel:
+                closing = self._retired[channel] = asyncio.create_task(channel.close(TIMEOUT_MS / 1_000))
+                closing.add_done_callback(lambda _: self._retired.pop(channel))
+                self._open()
+            raise from_call(*failure.status) from None
+        return response.payload
+
+    async def close(self) -> None:
+        channels = self._channel, *self._retired
+        await asyncio.gather(*(channel.close() for channel in channels), *self._retired.values())
+
+    def _open(self) -> None:
+        self._channel = Channel(self.address, self._connector, connect_seconds=CONNECT_SECONDS)
+        self._stub = stub(self._channel, pb.DESCRIPTOR, "RegionService")
+
+
+class RegionLinks:
+    """The RegionTransport over gRPC."""
+
+    def __init__(self, settings: Settings, clock: Clock, bounds: Bounds, budget: MemoryBudget) -> None:
+        self._region = settings.region
+        self._clock = clock
+        self._bounds = bounds
+        max_bytes = settings.max_message_bytes + PEER_SLACK
+        self.payloads = Payloads(max_bytes, budget)
+        self._links = {name: _Link(peer, max_bytes, budget) for name, peer in settings.regions.items()}
+        self.certificates = {
+            name: link.certificates for name, link in self._links.items() if link.certificates
+        }
+        self.traffic = dict.fromkeys(self._links, 0)
+        """Compressed bytes of this node's successful calls, in both directions, by region."""
+
+    async def call(self, region: str, request: Request, *, timeout_ms: int) -> Response:
+        link, began = self._links[region], self._clock.now_ms()
+        sent = self.payloads.pack(codec.request_to_proto(request, began))
+        envelope = pb.SynchronizeRequest(from_region=self._region, to_region=region, payload=sent)
+        try:
+            received = await link.call(envelope, timeout_ms / 1_000)
+            with self.payloads.unpacked(received, peer_pb2.RegionResponse) as message:
+                response = codec.response_from_proto(message, self._clock.now_ms(), self._bounds)
+        except (CacheServiceError, DecodeError) as error:
+            if began >= link.warns_at:
+                link.warns_at, link.has_warned = began + LOG_MS, True
+                _log.warning("a call to region %s at %s failed: %s", region, link.address, error)
+            raise PeerUnreachable(link.address, str(error), maybe_executed=True) from None
+        if link.has_warned:
+            link.has_warned = False
+            _log.info("region %s responds again", region)
+        self.traffic[region] += len(sent) + len(received)
+        return response
+
+    async def close(self) -> None:
+        await asyncio.gather(*(link.close() for link in self._links.values()))
+
+
+async def flush(status: Callable[[], list[PeerStatus]], deadline: Callable[[], float]) -> None:
+    """Waits until the other regions have the changes made so far, for at most half of the time left.
+
+    `deadline` returns the event loop's time at which the node must have stopped.
+    """
+    now = asyncio.get_running_loop().time
+    began = now()
+
+    def behind() -> str:
+        waited_ms = int((now() - began) * 1_000)
+        return ", ".join(
+            each.region for each in status() if each.has_gap or (each.rows and each.lag_ms >= waited_ms)
+        )
+
+    if names := behind():
+        _log.info("sending the last changes to %s", names)
+    while names and now() - began < min(FLUSH_SECONDS, (deadline() - began) / 2):
+        await asyncio.sleep(_FLUSH_POLL_SECONDS)
+        names = behind()
+    if names:
+        _log.warning("stopping with changes that have not reached %s", names)
