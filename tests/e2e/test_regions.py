@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+import pytest
+import redis
+
 from cacheservice import SyncClient
 from cacheservice.testing import ProcessRegions, wait_until
 
@@ -70,3 +73,28 @@ def test_three_regions_share_invalidations_and_one_that_stops_sends_its_last_cha
         assert node.wait() == 0
         for client in us, ap:
             wait_for(client, {})
+
+
+def test_a_restart_from_disk_is_a_gap_only_if_changes_may_be_unsent(tmp_path: Path) -> None:
+    with ProcessRegions(["eu", "us"], 0, folder=tmp_path, namespaces=NAMESPACES) as regions:
+        node = regions["eu"].add("n1", "--data-dir", str(tmp_path / "data"), "--redis-listen", "127.0.0.1:0")
+        with SyncClient([regions["us"].add("n1").address], timeout=30) as us:
+            us.get_or_load("page:1", lambda _: b"kept", ttl=600)
+            with redis.Redis.from_url(node.redis_url) as eu:
+                eu.set("user:1", b"v")
+                with pytest.raises(redis.ResponseError, match='regions = "local"'):
+                    eu.incr("user:2")
+            wait_for(us, {"user:1": b"v"})
+
+            node.restart()
+            with redis.Redis.from_url(node.redis_url) as eu:
+                eu.set("user:2", b"v")
+                wait_for(us, {"user:1": b"v", "user:2": b"v"})
+                assert (node.stats().regions[0].gaps, us.get("page:1")) == (0, b"kept")
+                regions.cut("eu", "us")
+                eu.delete("user:2")
+            node.kill()
+            node.restart()
+            regions.heal()
+            wait_for(us, {"user:1": b"v"})
+            assert us.get("page:1") is None

@@ -17,8 +17,10 @@ from cacheservice.node.operations import Change
 from cacheservice.node.outbox.messages import TIMEOUT_MS, PeerStatus, RegionsConfig
 from cacheservice.node.region_rows import GAP, PREFIX, REMOVAL, TAG, VALUE, WARMING, Row
 
-SLOT_BYTES: Final = 500
-"""Approximate size of a row with its slot and its places in the queues, without its name."""
+SLOT_BYTES: Final = 350
+"""Approximate size of a row with its slot, without its name."""
+PEER_BYTES: Final = 120
+"""Approximate size of a slot's places in the queues of one region."""
 MIN_LINGERING_BYTES: Final = 1 << 20
 PENDING: Final = 1 << 60
 """The time of an acknowledgement that has not come yet."""
@@ -42,7 +44,7 @@ class Slot:
         self.floor = 0
         """The highest version that was committed or received."""
         self.lingers = lingers
-        self.size = SLOT_BYTES + text_bytes(row.name)
+        self.size = SLOT_BYTES + PEER_BYTES * peers + text_bytes(row.name)
 
 
 class Queue:
