@@ -31,11 +31,12 @@ import uvloop
 from benchmarks.harness.servers import cpu_seconds
 from benchmarks.harness.turns import print_header, print_row
 from cacheservice import Client
-from cacheservice.testing import ProcessCluster, ProcessRegions, wait_until
+from cacheservice.testing import ProcessCluster, ProcessRegions
 from cacheservice.tools.loadgen.zipf import zipf
 
 MODES = ("invalidate", "copy")
 POLL_SECONDS = 0.004
+STATS_SECONDS = 0.5
 PATIENCE_SECONDS = 30.0
 SAMPLED = 10
 """One of so many writes is watched for in the other region."""
@@ -63,12 +64,23 @@ def _run(work: Callable[..., Coroutine[Any, Any, T]], arguments: Sequence[Any]) 
     return uvloop.run(work(*arguments))
 
 
-def wait_in_sync(*clusters: ProcessCluster) -> None:
-    def is_in_sync() -> bool:
-        peers = [peer for cluster in clusters for node in cluster.running for peer in node.stats().regions]
-        return all(peer.state == "streaming" and not peer.queued_changes for peer in peers)
+def is_in_sync(cluster: ProcessCluster) -> bool:
+    peers = (peer for node in cluster.running for peer in node.stats().regions)
+    return all(peer.state == "streaming" and not peer.queued_changes for peer in peers)
 
-    wait_until(is_in_sync, "the regions are in sync", PATIENCE_SECONDS)
+
+def wait_in_sync(*clusters: ProcessCluster) -> float:
+    """Returns the nodes' CPU seconds before the last poll. Polls are rare, because they count the entries."""
+    for _ in range(round(PATIENCE_SECONDS / STATS_SECONDS)):
+        time.sleep(STATS_SECONDS)
+        used = sum(map(cpu_of, clusters))
+        if all(map(is_in_sync, clusters)):
+            return used
+    raise TimeoutError("the regions are not in sync")
+
+
+def cpu_of(cluster: ProcessCluster) -> float:
+    return cpu_seconds([node.process.pid for node in cluster.running])
 
 
 async def fill(addresses: list[str], keys: list[str]) -> None:
@@ -143,12 +155,9 @@ async def write_rate(addresses: list[str], namespace: str, count: int) -> float:
 
 def measure_writes(regions: ProcessRegions, options: argparse.Namespace) -> None:
     def turn(cluster: ProcessCluster, namespace: str) -> tuple[float, float]:
-        processes = [node.process.pid for node in cluster.running]
-        before = cpu_seconds(processes)
+        before = cpu_of(cluster)
         rate = in_client(write_rate, cluster.addresses, namespace, options.keys)
-        time.sleep(4 * options.delay)  # Polling for the last acknowledgement would cost the nodes CPU time.
-        wait_in_sync(cluster)
-        return rate, (cpu_seconds(processes) - before) * 1e6 / options.keys
+        return rate, (wait_in_sync(cluster) - before) * 1e6 / options.keys
 
     with ProcessCluster(options.nodes) as alone:
         sides = {"none": alone, **dict.fromkeys(MODES, regions["eu"])}
@@ -188,7 +197,7 @@ async def copies_held(addresses: list[str], keys: int) -> int:
 def measure_loss(regions: ProcessRegions, options: argparse.Namespace) -> None:
     keys, eu, us = options.keys, regions["eu"], regions["us"]
     reads = keys // 2
-    in_client(hit_ratios, eu.addresses, keys, 15 * keys, 1)
+    in_client(hit_ratios, eu.addresses, keys, 10 * keys, 1)
     before = in_client(hit_ratios, eu.addresses, keys, reads, 2)
     eu.kill()
     after = in_client(hit_ratios, us.addresses, keys, reads, 3)
@@ -217,7 +226,7 @@ def main() -> None:
     parser.add_argument("--delay", type=float, default=0.08, help="one way, in seconds")
     parser.add_argument("--rate", type=int, default=5_000, help="writes a second, for lag")
     parser.add_argument("--seconds", type=float, default=10.0, help="for lag, in each mode")
-    parser.add_argument("--keys", type=int, default=40_000, help="of a turn of writes, and of the readers")
+    parser.add_argument("--keys", type=int, default=30_000, help="of a turn of writes, and of the readers")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     if not parts.keys() >= set(options.parts):
