@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from cacheservice.clock import Clock
@@ -21,6 +21,14 @@ from cacheservice.store import version_of
 
 PARTS = (1 / 16, 1 / 4, 1.0)
 """The hottest fractions of the entries, in the order of pulling. They overlap, because ranks change."""
+PULL_ROWS = 8_000
+PULL_BYTES = 1 << 20
+PULL_MS = 500
+"""Pages are added to a response until it has reached one of these, because each takes a long round trip."""
+
+
+def _size_of(page: Response) -> int:
+    return bytes_in(page.entries) + sum(len(each.key) for each in page.entries)
 
 
 class Warming:
@@ -76,26 +84,47 @@ class Warming:
         readings = await self._members.broadcast(Request(Action.FILL, region), self._ownership.term)
         clocks = {process: time for each in readings for process, time in each.clocks.items()}
         page = await link.call(Request(Action.PULL, outbox.region, cursor=cursor))
-        rows = [Row(VALUE, each.key, each.version, each.version, (region,)) for each in page.entries]
-        if (await self._members.route(Request(Action.FILL, region, rows, page.entries, clocks))).refused:
+        if not await self._fill(region, page.entries, clocks):
             await asyncio.sleep(RETRY_SECONDS)
         elif page.cursor is not None:
             self._cursors[region] = row, page.cursor
         elif slot.row is row:
             outbox.acknowledge(link.peer, slot, self._clock.now_ms())
             outbox.share(slot)
-        size = bytes_in(page.entries) + sum(len(each.name) for each in rows)
-        await asyncio.sleep(size / self._bytes_per_second if self._bytes_per_second else 0)
+        await asyncio.sleep(_size_of(page) / self._bytes_per_second if self._bytes_per_second else 0)
+
+    async def _fill(self, region: str, entries: Sequence[Change], clocks: Mapping[int, int]) -> bool:
+        """Passes the entries to their primaries. Returns False if any was refused."""
+        for start in range(0, len(entries), BATCH_ROWS):
+            part = entries[start : start + BATCH_ROWS]
+            rows = [Row(VALUE, each.key, each.version, each.version, (region,)) for each in part]
+            if (await self._members.route(Request(Action.FILL, region, rows, part, clocks))).refused:
+                return False
+        return True
 
     async def serve(self, request: Request) -> Response:
+        """Returns consecutive pages of one of the PARTS. Raises PeerUnreachable."""
+        entries: list[Change] = []
+        cursor, size, until = request.cursor, 0, self._clock.now_ms() + PULL_MS
+        while True:
+            page = await self._fetch_page(request.region, cursor)
+            entries += page.entries
+            size += _size_of(page)
+            is_full = len(entries) >= PULL_ROWS or size >= PULL_BYTES or self._clock.now_ms() >= until
+            if is_full or page.cursor is None or page.cursor.part != cursor.part:
+                return Response(entries=entries, cursor=page.cursor)
+            cursor = page.cursor
+            await asyncio.sleep(0)
+
+    async def _fetch_page(self, region: str, cursor: Cursor) -> Response:
         """Gets the page at the cursor from the node that has it. Raises PeerUnreachable."""
-        cursor, members = request.cursor, self._members.all()
+        members = self._members.all()
         later = [node_id for node_id in members if node_id >= cursor.node_id]
         if not later or later[0] != cursor.node_id:
             cursor = Cursor(cursor.part, later[0]) if later else Cursor(cursor.part + 1, members[0])
         if cursor.part >= len(PARTS):
             return Response()
-        asked = Request(Action.PULL, request.region, cursor=cursor)
+        asked = Request(Action.PULL, region, cursor=cursor)
         page = await self._members.call(cursor.node_id, asked, self._ownership.term)
         following = [Cursor(cursor.part, node_id) for node_id in members if node_id > cursor.node_id]
         next_node = following[0] if following else Cursor(cursor.part + 1)
