@@ -463,7 +463,7 @@ class NodeServer:
         if not self.name_taken.done():
             was_complete = self._node.is_drained
             if self._node.regions is not None:
-                await flush(self._node.regions.status, lambda: self._drains_until)
+                await flush(self._node.regions, lambda: self._drains_until)
             await self._snapshots.write_final(self._node, self._drains_until)
             if was_complete and not self._node.is_drained:
                 # Other nodes have started meanwhile.

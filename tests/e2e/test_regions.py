@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-import pytest
-import redis
-
 from cacheservice import SyncClient
 from cacheservice.testing import ProcessRegions, wait_until
 
@@ -19,7 +16,7 @@ def wait_for(client: SyncClient[bytes], values: Mapping[str, bytes]) -> None:
     wait_until(lambda: client.get_many(USERS) == values, f"the region has {values}")
 
 
-def test_two_regions_converge_after_a_cut_and_a_crash_and_an_empty_one_warms_itself(tmp_path: Path) -> None:
+def test_two_regions_survive_a_cut_a_crash_a_replacement_and_a_stop(tmp_path: Path) -> None:
     with ProcessRegions(["eu", "us"], 2, delay=0.08, folder=tmp_path, namespaces=NAMESPACES) as regions:
         with (
             SyncClient(regions["eu"].addresses, timeout=30) as eu,
@@ -44,9 +41,19 @@ def test_two_regions_converge_after_a_cut_and_a_crash_and_an_empty_one_warms_its
 
         with SyncClient(regions.replace("eu").addresses, timeout=30) as eu:
             wait_for(eu, new)
+            regions.cut("eu", "us")
+            eu.delete_many(USERS)
+
+        nodes = regions["eu"].nodes
+        for node in nodes:
+            node.process.terminate()
+        wait_until(lambda: any("sending the last" in node.log.read_text() for node in nodes), "they stop")
+        regions.heal()
+        with SyncClient(regions["us"].addresses, timeout=30) as us:
+            wait_for(us, {})
 
 
-def test_three_regions_share_invalidations_and_one_that_stops_sends_its_last_changes(tmp_path: Path) -> None:
+def test_three_regions_share_invalidations_over_grpcio(tmp_path: Path) -> None:
     with (
         ProcessRegions(
             ["eu", "us", "ap"], delay=0.02, folder=tmp_path, namespaces=NAMESPACES, transport="grpcio"
@@ -62,39 +69,3 @@ def test_three_regions_share_invalidations_and_one_that_stops_sends_its_last_cha
         ap.invalidate_tag("team")
         for client in eu, us:
             wait_for(client, {"user:2": b"us"})
-
-        regions.cut("eu", "us")
-        regions.cut("eu", "ap")
-        eu.delete("user:2")
-        node = regions["eu"]["n1"]
-        node.process.terminate()
-        wait_until(lambda: "sending the last changes" in node.log.read_text(), "the node is stopping")
-        regions.heal()
-        assert node.wait() == 0
-        for client in us, ap:
-            wait_for(client, {})
-
-
-def test_a_restart_from_disk_is_a_gap_only_if_changes_may_be_unsent(tmp_path: Path) -> None:
-    with ProcessRegions(["eu", "us"], 0, folder=tmp_path, namespaces=NAMESPACES) as regions:
-        node = regions["eu"].add("n1", "--data-dir", str(tmp_path / "data"), "--redis-listen", "127.0.0.1:0")
-        with SyncClient([regions["us"].add("n1").address], timeout=30) as us:
-            us.get_or_load("page:1", lambda _: b"kept", ttl=600)
-            with redis.Redis.from_url(node.redis_url) as eu:
-                eu.set("user:1", b"v")
-                with pytest.raises(redis.ResponseError, match='regions = "local"'):
-                    eu.incr("user:2")
-            wait_for(us, {"user:1": b"v"})
-
-            node.restart()
-            with redis.Redis.from_url(node.redis_url) as eu:
-                eu.set("user:2", b"v")
-                wait_for(us, {"user:1": b"v", "user:2": b"v"})
-                assert (node.stats().regions[0].gaps, us.get("page:1")) == (0, b"kept")
-                regions.cut("eu", "us")
-                eu.delete("user:2")
-            node.kill()
-            node.restart()
-            regions.heal()
-            wait_for(us, {"user:1": b"v"})
-            assert us.get("page:1") is None

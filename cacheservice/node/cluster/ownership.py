@@ -243,6 +243,10 @@ class Ownership:
         """Whether this node is a member, and has recently heard that its term is the current one."""
         return self._clock.now_ms() < self.lease_until
 
+    def is_cluster_stopping(self) -> bool:
+        """Whether all nodes that this one knows of have left the ring."""
+        return self.joined > 0 and not self._peers.view.ring.members
+
     def may_serve(self, keys: Collection[str]) -> bool:
         """Whether this node is the primary of all the keys, and holds its lease. Calls `drop_stale`."""
         if not self.is_serving():

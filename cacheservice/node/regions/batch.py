@@ -35,13 +35,15 @@ class Batch:
         self._withheld: set[int] = set()
         """The positions of the rows whose values have to follow later."""
 
-    def fill(self, queue: Queue, max_rows: int, now: int) -> None:
+    def fill(self, queue: Queue, max_rows: int, now: int, with_values: bool) -> None:
         """Takes about `max_rows`. The rest of a transaction follows as removals, to hide its old values."""
         self._read_at = now
         for slot in queue.slots:
-            earlier = self._earlier_value(slot)
+            earlier = self._earlier_value(slot) if with_values else None
             row = slot.row if earlier is None or earlier.row is None else earlier.row
-            packed = self._value_of(row, now) if earlier is None else earlier.packed
+            packed: Packed | None = None
+            if with_values:
+                packed = self._value_of(row, now) if earlier is None else earlier.packed
             size = len(row.name) + (0 if packed is None else len(packed))
             is_full = len(self.rows) >= max_rows or (len(self.rows) > 0 and self.size + size > BATCH_BYTES)
             if is_full and not self._ends_within_transaction(row):

@@ -75,8 +75,8 @@ class Custody:
                     await outbox.changed.wait()
             outbox.changed.clear()
             outbox.expire()
+            self._wake_senders()
             if self._ownership.is_serving():
-                self._wake_senders()
                 self._remind()
                 with suppress(PeerUnreachable):
                     if self.has_backlog:
@@ -181,7 +181,7 @@ class Custody:
             outbox.share(slot)
 
     def _wake_senders(self) -> None:
-        """This node may have regained its lease, or have become the leader."""
+        """This node may have regained its lease or become the leader, or the cluster may be stopping."""
         for peer in self._outbox.peers:
             for queue in (peer.keys, peer.others):
                 if queue.slots:

@@ -79,7 +79,17 @@ class Regions:
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
         self.fences = RegionFences(shard, clock, outbox, members, agreement, invalidations, warming.begin)
         self._senders = [
-            Sender(shard, clock, outbox, link, queue, max_rows, may_send, warming.begin)
+            Sender(
+                shard,
+                clock,
+                outbox,
+                link,
+                queue,
+                max_rows,
+                may_send,
+                ownership.is_cluster_stopping,
+                warming.begin,
+            )
             for link in links.values()
             for queue, max_rows, may_send in (
                 (link.peer.keys, BATCH_ROWS, ownership.is_serving),
@@ -141,7 +151,9 @@ class Regions:
 
     async def handle_member(self, sender: str, request: Request, term: int, timeout_ms: int) -> Response:
         """Executes a request of a node of this cluster. Raises NotReady in any other term."""
-        self._agreement.admit(sender, term)
+        # A trim stores nothing, so a stopping cluster accepts it. That spares it a gap at its next start.
+        if request.action is not Action.TRIM or term != self._ownership.term:
+            self._agreement.admit(sender, term)
         rows = request.rows
         match request.action:
             case Action.PULL:

@@ -33,9 +33,14 @@ class Sender:
         queue: Queue,
         max_rows: int,
         may_send: Callable[[], bool],
+        is_stopping: Callable[[], bool],
         on_compared: Callable[[str], None],
     ) -> None:
-        """`on_compared` is called with the region's name when it has acknowledged a gap."""
+        """`on_compared` is called with the region's name when it has acknowledged a gap.
+
+        While the cluster `is_stopping`, no node can take over, and none can count on its lease. Each then
+        sends its rows without values, which is safe whatever it has missed.
+        """
         self._shard = shard
         self._clock = clock
         self._outbox = outbox
@@ -44,6 +49,7 @@ class Sender:
         self._queue = queue
         self._max_rows = max_rows
         self._may_send = may_send
+        self._is_stopping = is_stopping
         self._on_compared = on_compared
         self._in_flight: set[Batch] = set()
 
@@ -51,11 +57,11 @@ class Sender:
         queue = self._queue
         async with asyncio.TaskGroup() as deliveries:
             while True:
-                while not (queue.slots and self._has_room() and self._may_send()):
+                while not (queue.slots and self._has_room() and (self._may_send() or self._is_stopping())):
                     queue.filled.clear()
                     await queue.filled.wait()
                 batch, clocks = Batch(self._shard, self._outbox, self._peer), self._link.clocks()
-                batch.fill(queue, self._max_rows, self._clock.now_ms())
+                batch.fill(queue, self._max_rows, self._clock.now_ms(), not self._is_stopping())
                 self._in_flight.add(batch)
                 deliveries.create_task(self._deliver(batch, clocks))
                 await asyncio.sleep(0 if queue.slots else SPACING_SECONDS)

@@ -15,7 +15,8 @@ from google.protobuf.message import DecodeError
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.outbox.messages import TIMEOUT_MS, PeerStatus, Request, Response
+from cacheservice.node.outbox.messages import TIMEOUT_MS, Request, Response
+from cacheservice.node.regions.regions import Regions
 from cacheservice.rpc.channel import CallFailed, Channel, MemoryBudget, node_connector, stub
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
@@ -33,6 +34,8 @@ LOG_MS = 60_000
 """Minimum interval between warnings about a region."""
 FLUSH_SECONDS = 10.0
 """Longest time for which a stopping node waits for other regions."""
+TRIM_SECONDS = 1.0
+"""Time for which it also waits for the changes that it holds as a replica."""
 _FLUSH_POLL_SECONDS = 0.02
 
 
@@ -109,7 +112,7 @@ class RegionLinks:
         await asyncio.gather(*(link.close() for link in self._links.values()))
 
 
-async def flush(status: Callable[[], list[PeerStatus]], deadline: Callable[[], float]) -> None:
+async def flush(regions: Regions, deadline: Callable[[], float]) -> None:
     """Waits until the other regions have the changes made so far, for at most half of the time left.
 
     `deadline` returns the event loop's time at which the node must have stopped.
@@ -120,12 +123,17 @@ async def flush(status: Callable[[], list[PeerStatus]], deadline: Callable[[], f
     def behind() -> str:
         waited_ms = int((now() - began) * 1_000)
         return ", ".join(
-            each.region for each in status() if each.has_gap or (each.rows and each.lag_ms >= waited_ms)
+            each.region
+            for each in regions.status()
+            if each.has_gap or (each.rows and each.lag_ms >= waited_ms)
         )
+
+    def may_wait(seconds: float) -> bool:
+        return now() - began < min(seconds, (deadline() - began) / 2)
 
     if names := behind():
         _log.info("sending the last changes to %s", names)
-    while names and now() - began < min(FLUSH_SECONDS, (deadline() - began) / 2):
+    while (names or not regions.is_empty) and may_wait(FLUSH_SECONDS if names else TRIM_SECONDS):
         await asyncio.sleep(_FLUSH_POLL_SECONDS)
         names = behind()
     if names:

@@ -242,6 +242,30 @@ async def test_an_emptied_region_warms_itself() -> None:
     assert await world.values("i:1", "local") == [b"v", b"v", None, None]
 
 
+async def test_warming_takes_no_round_trip_per_page() -> None:
+    world = await World().start()
+    pulls = [each for each in world.requests if each.action is Action.PULL and each.region == "us"]
+    assert [each.cursor.part for each in pulls] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("gone", [(), ("n1",)])
+async def test_a_cluster_that_stops_sends_its_last_rows(gone: tuple[str, ...]) -> None:
+    world = await World().start()
+    eu = world.clusters["eu"]
+    keys = [key for key in KEYS if eu.nodes["n2"].ownership.is_primary(key)]
+    await world.do("eu", *(Set(key, b"old") for key in keys))
+    await world.quiet()
+    world.cut.add("eu-us")
+    await world.do("eu", *(Set(key, b"new") for key in keys))
+    eu.gossip(leaving=("n1", "n2"))
+    for name in gone:
+        eu.crash(name)
+    await asyncio.sleep(3)
+    await world.quiet()
+    assert set(await world.clusters["us"].values("n1", keys)) == {None}
+    await eu.until(lambda: all(node.regions and node.regions.is_empty for node in eu.nodes.values()))
+
+
 async def test_the_receivers_mode_decides_if_the_modes_differ() -> None:
     world = World()
     await world.add("eu")
