@@ -58,7 +58,8 @@ async def inject(world: World, fault: str) -> None:
     elif fault == "join":
         world.start("n4")
     elif fault == "drain":
-        await world.drain(world.nodes["n1"])
+        # Two, so that some keys get a primary that has not been their replica.
+        await asyncio.gather(world.drain(world.nodes["n1"]), world.drain(world.nodes["n3"]))
     else:
         for node_id in list(world.nodes):
             world.crash(node_id)
