@@ -24,7 +24,7 @@ each = (mkdir -p build/reports; for target in $(1); do began=$$(date +%s); $(2) 
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo test test-all test-rest prepare unit newest compiled models slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
+.PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -32,6 +32,8 @@ run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_P
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for their status page
 	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT)
+demo-fresh: $(VENV)/benchmark ## Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
+	@$(BIN)/python -m benchmarks fresh
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
 test-all: test test-rest ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 for longer runs)
 # Work without time limits uses the cores while other tests wait. Two runs of tests with time limits never share them.

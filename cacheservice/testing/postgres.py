@@ -38,7 +38,10 @@ def programs() -> Path:
         with suppress(OSError):
             subprocess.run([folder / "postgres", "-V"], user=_USER, cwd="/", capture_output=True)
             return folder
-    raise FileNotFoundError("PostgreSQL is not installed, and POSTGRES_BIN is not set")
+    raise FileNotFoundError(
+        "PostgreSQL was not found. Run `apt install postgresql` or `make tools`, or set POSTGRES_BIN to "
+        "the folder with initdb. If you are root, the user nobody must be able to read it."
+    )
 
 
 class Postgres:
