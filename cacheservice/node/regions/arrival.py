@@ -139,6 +139,10 @@ class Arrival:
             entry.expires = max(1, entry.expires - transit_ms)
         if entry.expires and entry.expires + entry.kept_ms <= self._now:
             return None
+        if not cold:  # Warming would be in vain, because all keys of a new node are in a window.
+            shard.settling.limit(key, entry, self._now)
+        if entry.provisional and entry.collection:
+            entry.load_ms = 0  # A hash must not outlive the window through a later field.
         packed = pack(entry)
         try:
             shard.check_write(key, packed)

@@ -214,7 +214,7 @@ class Invalidations:
 
     async def _sweep(self, fence: Fence) -> int:
         def on_removed(key: str) -> bool:
-            if fence.kind is FenceKind.TAG:  # A request for a lease names no tags.
+            if plain_kind(fence.kind) is FenceKind.TAG:  # A request for a lease names no tags.
                 self._shard.settling.changed(key)
             return self._ownership.is_primary(key)
 
