@@ -356,7 +356,7 @@ class Primary:
                 raise postponed()
             run = self.short_run(operation)
         if self.recorder is not None:
-            self.recorder.begin(operation.writes)
+            self.recorder.begin_transaction(operation)
         try:
             result, changes = transactions.execute(self._shard, self._clock, operation, room, run)
         finally:

@@ -43,7 +43,7 @@ class Row:
         self.stamp = stamp
         """The change's version in the region where it was made."""
         self.written = written
-        """Equal to `stamp`, except for a load: the stamp of the last write that preceded it, or 0."""
+        """Equal to `stamp`, except for a load or touch: the stamp of the last write before it, or 0."""
         self.path = path
         """The regions that the change has passed, beginning with the one where it was made."""
         self.version = version

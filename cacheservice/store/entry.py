@@ -214,6 +214,11 @@ def version_of(packed: bytes) -> int:
     return _uint64_at(packed, _VERSION_START)
 
 
+def created_at(packed: bytes) -> int:
+    """Returns `Entry.created`."""
+    return int(_unpack_header(packed)[2])
+
+
 def versions_of(entries: Sequence[bytes | None]) -> list[int]:
     """Returns the version of each entry, and 0 where there is none."""
     return [version_of(packed) if packed else 0 for packed in entries]

@@ -13,6 +13,7 @@ from cacheservice.node.operations import (
     Increment,
     RateLimit,
     Set,
+    Touch,
     Transaction,
     Write,
     WriteCollection,
@@ -23,6 +24,7 @@ from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Freshness, freshness, is_absent, is_collection
+from cacheservice.store.entry import created_at
 
 
 class Recorder:
@@ -37,6 +39,8 @@ class Recorder:
         self._version_before = 0
         self._loading: set[str] = set()
         """The keys whose next plain write is a load, by a caller that knows nothing of leases."""
+        self._created: dict[str, int] = {}
+        """When the values that the current transaction may replace were written."""
 
     def begin(self, keys: Collection[str]) -> None:
         shard = self._shard
@@ -52,6 +56,14 @@ class Recorder:
         ):
             self._namespaces.check_local(operation.key)
         self.begin((operation.key,))
+
+    def begin_transaction(self, operation: Transaction) -> None:
+        self.begin(operation.writes)
+        now, self._created = self._clock.now_ms(), {}
+        for key in operation.writes:
+            entry = self._shard.store.peek(key, now)
+            if entry is not None and created_at(entry) < now:
+                self._created[key] = created_at(entry)
 
     def record_many(self, changes: list[Change]) -> None:
         """Records plain writes."""
@@ -72,8 +84,11 @@ class Recorder:
         entry = self._shard.store.peek(key, now)
         if entry is not None and freshness(entry, now) is Freshness.FRESH:
             if change is not None and is_new:
-                is_set = isinstance(operation, (Set, Transaction)) and not is_collection(entry)
-                self._stored(change, is_set and self._is_implicit_load(change), now)
+                if mode is RegionMode.COPY and self._keeps_value(operation, key, entry):
+                    self._add_yielding(change, now)
+                else:
+                    is_set = isinstance(operation, (Set, Transaction)) and not is_collection(entry)
+                    self._stored(change, is_set and self._is_implicit_load(change), now)
                 return change
             may_differ = is_absent(entry) or (mode is RegionMode.INVALIDATE and is_collection(entry))
             if not may_differ:
@@ -85,6 +100,12 @@ class Recorder:
 
     def on_replicated(self, changes: Sequence[Change], acks: Future[Any]) -> None:
         self.outbox.committed(changes, [None] * len(changes) if acks.cancelled() else acks.result())
+
+    def _keeps_value(self, operation: Write, key: str, entry: bytes) -> bool:
+        """Whether the operation has changed only the time to live."""
+        if isinstance(operation, Transaction):
+            return self._created.get(key) == created_at(entry)
+        return isinstance(operation, Touch)
 
     def _is_implicit_load(self, change: Change) -> bool:
         if not (self._any_load_wait and change.key in self._loading):
@@ -99,11 +120,15 @@ class Recorder:
         elif mode is RegionMode.COPY and not is_load:
             self._add(change, VALUE, change.version, mode, now)
         elif mode is RegionMode.COPY:
-            outbox, stamp = self.outbox, self._shard.next_version()
-            slot = outbox.values.get(change.key)
-            written = 0 if slot is None else slot.row.written
-            change.carry(row := Row(VALUE, change.key, stamp, written, outbox.here, change.version, stamp))
-            outbox.add(row, now)
+            self._add_yielding(change, now)
+
+    def _add_yielding(self, change: Change, now: int) -> None:
+        """Adds a value that may be old, and so loses against any concurrent write."""
+        outbox, stamp = self.outbox, self._shard.next_version()
+        slot = outbox.values.get(change.key)
+        written = 0 if slot is None else slot.row.written
+        change.carry(row := Row(VALUE, change.key, stamp, written, outbox.here, change.version, stamp))
+        outbox.add(row, now)
 
     def _add(self, change: Change, kind: int, stamp: int, mode: RegionMode, now: int) -> None:
         row = Row(kind, change.key, stamp, stamp, self.outbox.here, stamp, self._shard.latest_version)
