@@ -78,16 +78,19 @@ class Comparison:
         self._links = links
         self._invalidations = invalidations
         self._jobs: dict[tuple[str, str], _Job] = {}
-        self._wake = asyncio.Event()
+        self._new_jobs: asyncio.Queue[_Job] = asyncio.Queue()
 
     def request(self, gap: Row) -> bool:
-        """Begins the comparison for a gap, unless it has begun in this term. Returns whether it is done."""
+        """Begins the comparison for a gap, unless it has begun in this term. Returns whether it is done.
+
+        That of an earlier gap ends first. If each overflow restarted it, it might never reach the last keys.
+        """
         name, now, current = (gap.path[0], gap.name), self._clock.now_ms(), self._ownership.configuration
         job = self._jobs.get(name)
-        if job is None or job.gap.stamp != gap.stamp or not self._is_wanted(job):
+        if job is None or not self._is_wanted(job) or (job.is_done and job.gap.stamp != gap.stamp):
             job = self._jobs[name] = _Job(gap, current.term)
             self._outbox.horizon = now
-            self._wake.set()
+            self._new_jobs.put_nowait(job)
         job.asked_at = now
         return job.is_done and current.is_whole and not current.may_be_split
 
@@ -102,15 +105,17 @@ class Comparison:
         return [job.gap.path for job in self._jobs.values() if self._is_wanted(job)]
 
     async def run(self) -> None:
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            while jobs := [job for job in self._jobs.values() if self._is_wanted(job) and not job.is_done]:
-                for job in jobs:
-                    try:
-                        await self._work(job)
-                    except (PeerUnreachable, CacheServiceError):
-                        await asyncio.sleep(RETRY_SECONDS)
+        """Runs the jobs side by side, because one may wait for a region that does not respond."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task(self._finish(await self._new_jobs.get()))
+
+    async def _finish(self, job: _Job) -> None:
+        while self._is_wanted(job) and not job.is_done:
+            try:
+                await self._work(job)
+            except (PeerUnreachable, CacheServiceError):
+                await asyncio.sleep(RETRY_SECONDS)
 
     def _is_wanted(self, job: _Job) -> bool:
         return (

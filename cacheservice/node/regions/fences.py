@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from zlib import crc32
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
@@ -75,8 +76,7 @@ class RegionFences:
         Raises PeerUnreachable or Unavailable.
         """
         term, deadline = self._members.ownership.term, self._clock.now_ms() + timeout_ms
-        hold, here = self._shard.random.getrandbits(62), self._outbox.here
-        rows = [Row(row.kind, row.name, row.stamp, 0, row.path + here, hold, 2 * timeout_ms) for row in sent]
+        rows = [self._held(row, 2 * timeout_ms) for row in sent]
         new = [position for position, row in enumerate(sent) if self._is_new(row)]
         unfinished = await self._broadcast(Action.HOLD, [rows[each] for each in new], term, deadline)
         refused = [position for index, position in enumerate(new) if index in unfinished]
@@ -87,6 +87,11 @@ class RegionFences:
             for peer in self._outbox.peers:
                 self._refill(peer.name)
         return refused
+
+    def _held(self, row: Row, hold_ms: int) -> Row:
+        """All attempts for a row share one hold, so that the successful one ends those of failed ones."""
+        hold = row.stamp ^ crc32(row.path[0].encode())
+        return Row(row.kind, row.name, row.stamp, 0, row.path + self._outbox.here, hold, hold_ms)
 
     def _is_new(self, row: Row) -> bool:
         slot = self._outbox.slot_of(row)
