@@ -17,9 +17,10 @@ WALL_START_MS = 1_700_000_000_000
 
 
 class LoopClock:
-    """The loop's time; the wall clock may be off by `skew_ms`."""
+    """The loop's time; the wall clock may be off by `skew_ms`, and the monotonic one by `uptime_ms`."""
 
-    def __init__(self, skew_ms: int = 0) -> None:
+    def __init__(self, skew_ms: int = 0, uptime_ms: int = 0) -> None:
+        self._uptime_ms = uptime_ms
         self.skew_ms = skew_ms
 
     @cached_property
@@ -27,10 +28,10 @@ class LoopClock:
         return asyncio.get_running_loop()
 
     def now_ms(self) -> int:
-        return 1_000 + int(self._loop.time() * 1_000)
+        return 1_000 + self._uptime_ms + int(self._loop.time() * 1_000)
 
     def wall_ms(self) -> int:
-        return WALL_START_MS + self.now_ms() + self.skew_ms
+        return WALL_START_MS + self.now_ms() - self._uptime_ms + self.skew_ms
 
 
 def now() -> float:

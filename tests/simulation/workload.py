@@ -229,7 +229,7 @@ class Workload:
     ) -> tuple[Call, object]:
         deadline = Deadline(timeout_ms)
         call = Call(action, argument, UNKNOWN, now(), deadline.time, node.node_id)
-        serve = _serve_columns if self._random.random() < 0.5 else SimNode.serve
+        serve = serve_columns if self._random.random() < 0.5 else SimNode.serve
 
         async def work(host: SimNode) -> list[Result]:
             return await serve(host, operation, deadline.left_ms())
@@ -255,17 +255,17 @@ class TransactionWorkload(Workload):
     async def _cache(self, key: str) -> None:
         chance = self._random.random()
         if chance < 0.2:
-            await self._request(_transaction(f"DEL {key}"), "set")
+            await self._request(transaction(f"DEL {key}"), "set")
         elif chance < 0.4:
-            await self._request(_transaction(f"GET {key}"), "get")
+            await self._request(transaction(f"GET {key}"), "get")
         else:
             await super()._cache(key)
 
     async def _count(self, key: str) -> None:
         one, twin = f"{{{key}}}", f"{{{key}}}:twin"
         await asyncio.gather(
-            self._request(_transaction(f"INCR {one}", f"INCR {twin}"), "add", 1),
-            self._request(_transaction(f"INCRBY {one} 0"), "add", 0),
+            self._request(transaction(f"INCR {one}", f"INCR {twin}"), "add", 1),
+            self._request(transaction(f"INCRBY {one} 0"), "add", 0),
             self._compare_copies(one, twin),
         )
 
@@ -282,13 +282,13 @@ class TransactionWorkload(Workload):
                         self._world.bugs.append(Violation(f"torn on {name} at {now():.3f}: {keys} {values}"))
 
 
-def _transaction(*commands: str) -> Transaction:
+def transaction(*commands: str) -> Transaction:
     operation = build([command.encode().split() for command in commands], 3, 0)
     operation.request_id = 0
     return operation
 
 
-async def _serve_columns(node: SimNode, operation: Operation, timeout_ms: int) -> list[Result]:
+async def serve_columns(node: SimNode, operation: Operation, timeout_ms: int) -> list[Result]:
     """Like `SimNode.serve`, but plain reads and writes take the fast path."""
     coordinator = node.node.coordinator
     match operation:

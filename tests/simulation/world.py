@@ -34,6 +34,7 @@ from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Operation, Result, Write
+from cacheservice.node.outbox.messages import RegionsConfig, RegionTransport
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -104,7 +105,7 @@ class SimNode(DirectTransport):
         self.address = address
         self.world = world
         self.process = PROCESS.get()
-        clock = LoopClock(skew_ms)
+        clock = LoopClock(skew_ms, world.uptime_ms)
         self.clock = clock
         config = MembershipConfig(cluster_id="sim")
         local = Member(
@@ -123,7 +124,9 @@ class SimNode(DirectTransport):
         self.views = ViewBuilder(world.virtual_nodes, world.replication_factor)
         store = Store(world.max_bytes)
         self.node = TracedNode(
-            NodeConfig(node_id, handoff_bytes_per_second=world.handoff_bytes_per_second),
+            NodeConfig(
+                node_id, handoff_bytes_per_second=world.handoff_bytes_per_second, regions=world.regions_config
+            ),
             Shard(
                 node_id,
                 store,
@@ -139,6 +142,7 @@ class SimNode(DirectTransport):
             lambda: asyncio.get_running_loop().call_soon(self._settled),
             process=world.rng.randrange(1, 1 << 61),
             storage=world.disks.vote_storage(node_id, world.namespaces),
+            region_transport=world.region_transport,
         )
         self.node.agreement.on_vote = self._feed_lifelines
         self.addresses: dict[str, str] = {}
@@ -156,6 +160,8 @@ class SimNode(DirectTransport):
         self.spawn(self.node.handoff.run())
         self.spawn(self.node.hot_replicas.run())
         self.spawn(self._keep_dictionaries())
+        if self.node.regions is not None:
+            self.spawn(self.node.regions.run())
 
     async def serve(self, operation: Operation, timeout_ms: int) -> list[Result]:
         """Executes a client's operation, as servers do."""
@@ -251,7 +257,9 @@ class SimNode(DirectTransport):
     async def _join(self) -> None:
         """Waits for another member, for as long as a real node does by default, and enters the ring."""
         started = asyncio.get_running_loop().time()
-        while not self.core.has_joined and asyncio.get_running_loop().time() - started < JOIN_SECONDS:
+        while (
+            not self.core.has_joined and asyncio.get_running_loop().time() - started < self.world.join_seconds
+        ):
             await asyncio.sleep(0.01)
         await self._await_seeds()
         while self.core.rival is not None:
@@ -353,6 +361,10 @@ class World:
     """Nodes n1 to n<count>, each with those that run when it is started as seeds."""
 
     node_kind: type[SimNode] = SimNode
+    regions_config: RegionsConfig | None = None
+    region_transport: RegionTransport | None = None
+    uptime_ms = 0
+    join_seconds = JOIN_SECONDS
 
     def __init__(
         self,

@@ -1,0 +1,47 @@
+"""The main rules of replication between regions, each switched off. Some story must then fail."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cacheservice.node.outbox.backups import Backups
+from cacheservice.node.outbox.outbox import UNNEEDED, Outbox
+from cacheservice.node.outbox.recorder import Recorder
+from cacheservice.node.region_rows import Row
+from cacheservice.node.regions import regions
+from cacheservice.node.regions.arrival import Arrival
+from cacheservice.node.regions.batch import Batch
+from cacheservice.node.regions.custody import Custody
+from cacheservice.node.regions.warming import Warming
+from cacheservice.node.replication import invalidations
+
+
+class Mutant(NamedTuple):
+    """`function` of `owner` only returns `result`. Stories of that `kind` notice."""
+
+    owner: object
+    function: str
+    result: object
+    kind: str
+
+
+MUTANTS = {
+    "removals-win": Mutant(Arrival, "_crosses_removal", False, "calm"),
+    "higher-version-wins": Mutant(Row, "outranks", True, "calm"),
+    "crossing-is-noticed": Mutant(Arrival, "_had_applied", True, "calm"),
+    "messages-expire": Mutant(Arrival, "_is_timely", True, "disorder"),
+    "touches-yield": Mutant(Recorder, "_keeps_value", False, "races"),
+    "values-travel": Mutant(Batch, "_value_of", None, "races"),
+    "values-wait": Mutant(Batch, "_may_travel", True, "races"),
+    "invalidations-hold": Mutant(Outbox, "hold", None, "races"),
+    "queues-are-bounded": Mutant(Outbox, "_overflow", None, "overflow"),
+    "overflow-is-a-gap": Mutant(Outbox, "lose", None, "overflow"),
+    "gaps-refuse-values": Mutant(Outbox, "compared_at", UNNEEDED, "overflow"),
+    "gaps-are-compared": Mutant(regions, "differs", False, "overflow"),
+    "replicas-keep-rows": Mutant(Backups, "record", None, "kill"),
+    "rows-are-handed-on": Mutant(Custody, "_adopt", None, "ring"),
+    "lost-rows-are-a-gap": Mutant(Custody, "_has_lost_rows", False, "lost-holders"),
+    "one-death-is-no-gap": Mutant(Custody, "_has_lost_rows", True, "kill"),
+    "warming": Mutant(Warming, "begin", None, "warming"),
+    "local-keys-are-spared": Mutant(invalidations, "spares", False, "regional"),
+}

@@ -1,0 +1,80 @@
+"""The promises of regions, checked on two (even seeds) and three (odd seeds) simulated clusters.
+
+`python -m tests.simulation.test_regions KIND SEED` replays a story, and prints its trace and violations.
+`python -m tests.simulation.test_regions KIND FIRST END` runs a range of seeds. With `all`, kinds take turns.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from time import process_time
+from unittest.mock import patch
+
+import pytest
+
+from cacheservice.node.shard import tombstones
+from tests.simulation.history import Violation
+from tests.simulation.marks import SEEDS, in_simulation
+from tests.simulation.regions.mutants import MUTANTS
+from tests.simulation.regions.story import KINDS, Story
+from tests.simulation.virtual_time import run
+
+
+def kind_of(seed: int) -> str:
+    """Lets the kinds take turns, each with two and three regions. The last is expensive, and rare."""
+    *usual, rare = KINDS
+    return rare if seed % 100 >= 98 else usual[seed // 2 % len(usual)]
+
+
+async def tell(kind: str, seed: int) -> tuple[list[str], list[BaseException]]:
+    """Returns the trace and the violations of a story."""
+    life_ms = KINDS[kind].tombstone_seconds * 1_000
+    with patch.multiple(tombstones, TOMBSTONE_MS=life_ms, FENCE_MS=life_ms):
+        story = Story(KINDS[kind], seed)
+        try:
+            return story.trace, await story.violations()
+        finally:
+            for region in story.regions.values():
+                region.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*range(1, 34, 2), *in_simulation(range(34, 34 + SEEDS))])
+def test_promises_hold(seed: int) -> None:
+    _, violations = run(tell(kind_of(seed), seed))
+    assert not violations, f"{kind_of(seed)} {seed}: {violations[0]!r}"
+
+
+@pytest.mark.slow
+def test_the_same_seed_gives_the_same_trace() -> None:
+    assert run(tell("overflow", 0)) == run(tell("overflow", 0))
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("rule", MUTANTS)
+def test_a_story_fails_without(rule: str) -> None:
+    mutant = MUTANTS[rule]
+    with patch.object(mutant.owner, mutant.function, lambda *_: mutant.result):
+        found = (each for seed in range(40) for each in run(tell(mutant.kind, seed))[1])
+        assert any(isinstance(each, Violation) for each in found)
+
+
+def main(kind: str, first: int, end: int | None = None) -> bool:
+    """Returns whether any story has failed."""
+    failures, seeds = 0, range(first, end or first + 1)
+    for seed in seeds:
+        name = kind_of(seed) if kind == "all" else kind
+        trace, violations = run(tell(name, seed))
+        failures += bool(violations)
+        if end is None:
+            print(*trace, *map(repr, violations), sep="\n")
+        elif violations:
+            print(f"{name} {seed}: {violations[0]!r}", flush=True)
+    print(f"{failures} of {len(seeds)} stories failed, in {process_time():.0f} CPU seconds")
+    return failures > 0
+
+
+if __name__ == "__main__":
+    logging.disable(logging.WARNING)
+    sys.exit(main(sys.argv[1], *map(int, sys.argv[2:])))
