@@ -7,6 +7,8 @@ from typing import Final
 MAX_KEY_BYTES: Final = 1024
 MAX_TAG_BYTES: Final = 128
 MAX_TAGS: Final = 16
+MAX_INVALIDATED_TAGS: Final = 1_000
+"""Maximum number of tags in one invalidation."""
 MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
 MAX_MEMBER_BYTES: Final = 1024

@@ -120,7 +120,7 @@ def measure(policy: str, entries: int) -> None:
     print(f"    {refused[0]} of these 8 were refused until there is room")
     maintain("upkeep after that", store, due - 100_000)
     longest = Longest("invalidate a tag of 10,000 entries")
-    longest.steps_of(store.invalidate_tag("t3", ANY_VERSION))
+    longest.steps_of(store.invalidate_tag(["t3"], ANY_VERSION))
     longest.report()
     longest = Longest("invalidate a prefix of a third of all")
     longest.steps_of(store.invalidate_prefix("session:", ANY_VERSION))

@@ -547,10 +547,14 @@ class Commands(ABC, Generic[Value]):
 
     # Invalidation and scans
 
-    async def invalidate_tag(self, tag: str) -> Invalidated:
-        """Removes all entries with the tag that were written before this call, on all nodes."""
+    async def invalidate_tag(self, tag: str, *more: str) -> Invalidated:
+        """Removes all entries with any of the tags that were written before this call, on all nodes.
+
+        One call takes up to 1,000 tags, which share the round trips between the nodes.
+        """
         with self._telemetry.span("invalidate_tag"):
-            request = pb.InvalidateTagRequest(tag=checked_text("tag", tag))
+            tags = [checked_text("tag", each) for each in (tag, *more)]
+            request = pb.InvalidateTagRequest(tags=tags) if more else pb.InvalidateTagRequest(tag=tags[0])
             return await self._invalidate(
                 lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout)
             )

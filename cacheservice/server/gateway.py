@@ -267,13 +267,14 @@ class Gateway:
         return then(page, partial(self._finish_scan, caller))
 
     def invalidate(
-        self, caller: Caller, kind: FenceKind, pattern: str, timeout_ms: int | None
+        self, caller: Caller, kind: FenceKind, patterns: Sequence[str], timeout_ms: int | None
     ) -> MaybeDeferred[InvalidationResult]:
-        """Removes the entries with a tag or a key prefix from all nodes. Raises PermissionDenied."""
+        """Removes the entries with any of the tags or key prefixes from all nodes. Raises PermissionDenied."""
         timeout = self._admit(caller, timeout_ms)
-        self._access.require(caller, "invalidate", pattern)
+        for pattern in patterns:
+            self._access.require(caller, "invalidate", pattern)
         return self._in_flight(
-            caller, self._coordinator.spawn(self._node.invalidations.invalidate(kind, pattern, timeout))
+            caller, self._coordinator.spawn(self._node.invalidations.invalidate(kind, patterns, timeout))
         )
 
     def publish(self, caller: Caller, topic: str, value: bytes, timeout_ms: int | None) -> MaybeDeferred[int]:

@@ -74,9 +74,9 @@ class PartitionedStore:
         return any(store.maintain(now) for store in self._stores)
 
     def invalidate_tag(
-        self, tag: str, version: int, is_spared: Callable[[str], bool] | None = None
+        self, tags: list[str], version: int, is_spared: Callable[[str], bool] | None = None
     ) -> Iterator[list[RemovedEntry]]:
-        return chain.from_iterable(store.invalidate_tag(tag, version, is_spared) for store in self._stores)
+        return chain.from_iterable(store.invalidate_tag(tags, version, is_spared) for store in self._stores)
 
     def invalidate_prefix(
         self, prefix: str, version: int, is_spared: Callable[[str], bool] | None = None

@@ -354,15 +354,16 @@ class Store:
             yield
 
     def invalidate_tag(
-        self, tag: str, version: int, is_spared: Callable[[str], bool] | None = None
+        self, tags: list[str], version: int, is_spared: Callable[[str], bool] | None = None
     ) -> Iterator[list[RemovedEntry]]:
-        """Removes the entries with `tag` whose version is at most `version`, and yields them, from one
-        segment per step.
+        """Removes the entries with any of `tags` whose version is at most `version`, and yields them, from
+        one segment per step.
 
-        A step costs a look-up, and a deletion for each of up to REMOVALS_PER_STEP entries.
+        A step costs a look-up per tag, and a deletion for each of up to REMOVALS_PER_STEP entries.
         """
         for segment in self._each_segment():
-            yield from self._invalidate(segment.keys(segment.tags.slots(tag)), version, is_spared)
+            slots = [slot for tag in tags for slot in segment.tags.slots(tag)]
+            yield from self._invalidate(segment.keys(slots), version, is_spared)
 
     def invalidate_prefix(
         self, prefix: str, version: int, is_spared: Callable[[str], bool] | None = None

@@ -2321,21 +2321,29 @@ Global___WatchResponse: _TypeAlias = WatchResponse  # noqa: Y015
 
 @_typing.final
 class InvalidateTagRequest(_message.Message):
-    """The tag to invalidate."""
+    """The tag or tags to invalidate."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     TAG_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
     tag: _builtins.str
-    """The tag, 1 to 128 bytes."""
+    """The tag, 1 to 128 bytes. Empty if `tags` is given."""
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Instead of `tag`, up to 1,000 tags, which share the calls between the nodes. Entries with any of them are
+        removed. After an error, some of the tags may have been invalidated.
+        """
+
     def __init__(
         self,
         *,
         tag: _builtins.str = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["tag", b"tag"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tag", b"tag", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -142,7 +142,9 @@ class Workload:
         node, began, deadline = self._candidates(group)[0], now(), Deadline(2_500)
 
         async def invalidate(host: SimNode) -> Sequence[str]:
-            return (await host.node.invalidations.invalidate(kind, group, deadline.left_ms())).unreachable
+            return (
+                await host.node.invalidations.invalidate(kind, ["unused", group], deadline.left_ms())
+            ).unreachable
 
         try:
             unreachable = await self._world.network.call(CLIENTS, node.address, 2_500, invalidate)

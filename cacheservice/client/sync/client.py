@@ -441,9 +441,9 @@ class SyncClient(Generic[Value]):
         total: int | None = self._command(lambda cache: cache.incr(key, delta, **options))
         return total
 
-    def invalidate_tag(self, tag: str) -> Invalidated:
-        """Removes all entries with the tag, on all nodes."""
-        return self._command(lambda cache: cache.invalidate_tag(tag))
+    def invalidate_tag(self, tag: str, *more: str) -> Invalidated:
+        """Removes all entries with any of up to 1,000 tags, on all nodes."""
+        return self._command(lambda cache: cache.invalidate_tag(tag, *more))
 
     def invalidate_prefix(self, prefix: str) -> Invalidated:
         """Removes all entries whose key starts with `prefix`, on all nodes."""

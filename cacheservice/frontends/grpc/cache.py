@@ -115,7 +115,9 @@ class CacheServicer:
     ) -> pb.InvalidateTagResponse:
         caller = caller_of(self._gateway, context)
         done = await resolve(
-            self._gateway.invalidate(caller, FenceKind.TAG, decode.tag(request.tag), time_left_ms(context))
+            self._gateway.invalidate(
+                caller, FenceKind.TAG, decode.invalidated_tags(request), time_left_ms(context)
+            )
         )
         return pb.InvalidateTagResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
@@ -127,7 +129,7 @@ class CacheServicer:
         caller = caller_of(self._gateway, context)
         done = await resolve(
             self._gateway.invalidate(
-                caller, FenceKind.PREFIX, decode.prefix(request.prefix), time_left_ms(context)
+                caller, FenceKind.PREFIX, [decode.prefix(request.prefix)], time_left_ms(context)
             )
         )
         return pb.InvalidatePrefixResponse(

@@ -108,7 +108,7 @@ def _shortest_prefix(key: str, other: str) -> str:
 
 
 async def _invalidate(conn: Connection, prefix: str) -> None:
-    await resolve(conn.gateway.invalidate(conn.caller, FenceKind.PREFIX, prefix, None))
+    await resolve(conn.gateway.invalidate(conn.caller, FenceKind.PREFIX, [prefix], None))
 
 
 async def _page(conn: Connection, glob: Glob, cursor: int, size: int) -> ScanResponse:

@@ -133,7 +133,7 @@ class Comparison:
             shard.settling.invalidated(Fence(FenceKind.PREFIX, "", 0))  # The gap may hide any deletion.
             is_first = self._members.all()[:1] == [self._members.node_id]
             if is_first and job.gap.name == self._outbox.region and RegionMode.INVALIDATE in modes:
-                await self._invalidations.invalidate_here(FenceKind.UNCOPIED, "", TIMEOUT_MS)
+                await self._invalidations.invalidate_here(FenceKind.UNCOPIED, [""], TIMEOUT_MS)
             await self._remove(list(filter(self._is_copied, shard.leases.leased_keys())))
             job.has_begun = True
         if RegionMode.COPY in modes:

@@ -50,19 +50,20 @@ class RegionFences:
         self._invalidations = invalidations
         self._refill = refill
 
-    async def invalidate(self, kind: FenceKind, pattern: str, deadline: int) -> InvalidationResult:
+    async def invalidate(self, kind: FenceKind, patterns: list[str], deadline: int) -> InvalidationResult:
         """Executes a client's invalidation here, and queues it for the other regions."""
         row_kind, here, removed = TAG if kind is FenceKind.TAG else PREFIX, self._outbox.here, 0
         hold = self._shard.random.getrandbits(62)
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             term = self._members.ownership.term
             try:
-                held = Row(row_kind, pattern, 0, 0, here, hold, 2 * left_ms)
-                await self._broadcast(Action.HOLD, [held], term, deadline)
-                result = await self._invalidations.invalidate_here(kind, pattern, self._left_ms(deadline))
-                removed, stamp = removed + result.removed, self._shard.next_version()
-                row = Row(row_kind, pattern, stamp, stamp, here, hold)
-                await self._broadcast(Action.SHARE, [row], term, deadline)
+                held = [Row(row_kind, pattern, 0, 0, here, hold, 2 * left_ms) for pattern in patterns]
+                await self._broadcast(Action.HOLD, held, term, deadline)
+                result = await self._invalidations.invalidate_here(kind, patterns, self._left_ms(deadline))
+                removed += result.removed
+                stamps = {pattern: self._shard.next_version() for pattern in patterns}
+                rows = [Row(row_kind, pattern, stamp, stamp, here, hold) for pattern, stamp in stamps.items()]
+                await self._broadcast(Action.SHARE, rows, term, deadline)
                 return InvalidationResult(removed, result.unreachable)
             except PeerUnreachable as failure:
                 if failure.node_id != self._members.node_id:
@@ -80,7 +81,7 @@ class RegionFences:
         new = [position for position, row in enumerate(sent) if self._is_new(row)]
         unfinished = await self._broadcast(Action.HOLD, [rows[each] for each in new], term, deadline)
         refused = [position for index, position in enumerate(new) if index in unfinished]
-        await asyncio.gather(*(self._remove(rows[each], deadline) for each in new))
+        await self._remove([rows[each] for each in new], deadline)
         done = [row for position, row in enumerate(rows) if position not in refused]
         await self._broadcast(Action.SHARE, done, term, deadline)
         if any(row.kind == GAP for row in done):
@@ -97,14 +98,16 @@ class RegionFences:
         slot = self._outbox.slot_of(row)
         return slot is None or not is_repetition(row, slot.row)
 
-    async def _remove(self, row: Row, deadline: int) -> None:
-        if row.kind == TAG:
-            kind = FenceKind.SHARED_TAG
-        elif row.kind == PREFIX and self._shard.namespaces.region_modes(row.name):
-            kind = FenceKind.PREFIX if ":" in row.name else FenceKind.SHARED_PREFIX
-        else:
-            return
-        await self._invalidations.invalidate_here(kind, row.name, self._left_ms(deadline))
+    async def _remove(self, rows: list[Row], deadline: int) -> None:
+        patterns: dict[FenceKind, list[str]] = {}
+        for row in rows:
+            if row.kind == TAG:
+                patterns.setdefault(FenceKind.SHARED_TAG, []).append(row.name)
+            elif row.kind == PREFIX and self._shard.namespaces.region_modes(row.name):
+                kind = FenceKind.PREFIX if ":" in row.name else FenceKind.SHARED_PREFIX
+                patterns.setdefault(kind, []).append(row.name)
+        invalidate, left_ms = self._invalidations.invalidate_here, self._left_ms(deadline)
+        await asyncio.gather(*(invalidate(kind, names, left_ms) for kind, names in patterns.items()))
 
     async def _broadcast(self, action: Action, rows: list[Row], term: int, deadline: int) -> set[int]:
         """Returns the positions of the rows that any member has refused."""

@@ -11,6 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any
 
 from cacheservice.clock import Clock
@@ -58,7 +59,7 @@ class Invalidations:
         forward_timeout_ms: int,
     ) -> None:
         self.in_all_regions: (
-            Callable[[FenceKind, str, int], Coroutine[Any, Any, InvalidationResult]] | None
+            Callable[[FenceKind, list[str], int], Coroutine[Any, Any, InvalidationResult]] | None
         ) = None
         """`RegionFences.invalidate`; None unless there are other regions."""
         self._forward_timeout_ms = forward_timeout_ms
@@ -75,7 +76,7 @@ class Invalidations:
         self._last_number = 0
         self._own: dict[int, Fence] = {}
         """Fences that were made, restored or relayed here, by number, until all nodes have them."""
-        self._received: deque[Fence] = deque(maxlen=FENCES_PER_REQUEST)
+        self._received: deque[Fence] = deque(maxlen=16 * FENCES_PER_REQUEST)
         """The latest fences from other nodes; see `term_began`."""
         self._acknowledged: dict[str, tuple[int, int]] = {}
         """By node: its `Seat.process`, and the number of the last fence in `_own` that it has."""
@@ -102,29 +103,30 @@ class Invalidations:
             if fence.version >= since and self._covered(fence) == {Guarantee.VOLATILE}:
                 repeated = Fence(fence.kind, fence.pattern, self._ownership.first_version)
                 self.record(repeated)
-                self._remove(repeated)
+                self._remove([repeated])
 
     def invalidate(
-        self, kind: FenceKind, pattern: str, timeout_ms: int
+        self, kind: FenceKind, patterns: str | Sequence[str], timeout_ms: int
     ) -> Coroutine[Any, Any, InvalidationResult]:
-        """Removes all entries with the tag or prefix from all nodes. Concurrent writes may survive.
+        """Removes the entries with any of the tags or prefixes from all nodes. Concurrent writes may survive.
 
         Like a write, it needs all members: raises Unavailable unless each has responded, or was excluded,
-        within `timeout_ms`.
+        within `timeout_ms`. Several patterns take as many calls between nodes as one.
         """
-        prefix = pattern if kind is FenceKind.PREFIX else ""
-        if self.in_all_regions is not None and self._shard.namespaces.region_modes(prefix):
-            return self.in_all_regions(kind, pattern, self._clock.now_ms() + timeout_ms)
-        return self.invalidate_here(kind, pattern, timeout_ms)
+        patterns = [patterns] if isinstance(patterns, str) else list(patterns)
+        prefixes = patterns if kind is FenceKind.PREFIX else [""]
+        if self.in_all_regions is not None and any(map(self._shard.namespaces.region_modes, prefixes)):
+            return self.in_all_regions(kind, patterns, self._clock.now_ms() + timeout_ms)
+        return self.invalidate_here(kind, patterns, timeout_ms)
 
     def invalidate_here(
-        self, kind: FenceKind, pattern: str, timeout_ms: int
+        self, kind: FenceKind, patterns: list[str], timeout_ms: int
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Like `invalidate`, but no other region learns of it."""
-        return self._invalidate(kind, pattern, timeout_ms, self._clock.now_ms() + timeout_ms)
+        return self._invalidate(kind, patterns, timeout_ms, self._clock.now_ms() + timeout_ms)
 
     async def _invalidate(
-        self, kind: FenceKind, pattern: str, timeout_ms: int, deadline: int
+        self, kind: FenceKind, patterns: list[str], timeout_ms: int, deadline: int
     ) -> InvalidationResult:
         version_timeout_ms = min(self._forward_timeout_ms, max(1, timeout_ms // 3))
         unreachable: list[str] = []
@@ -138,24 +140,26 @@ class Invalidations:
             await self._until_excluded(unreachable, deadline - timeout_ms // 10)
             return self._shard.version_above(max(filter(None, versions), default=0))
 
-        fence = Fence(kind, pattern, await highest_version(0))
+        version = await highest_version(0)
+        fences = [Fence(kind, pattern, version) for pattern in patterns]
         # All clocks must pass the fence before it exists. If it arrived late, it would remove later writes.
-        await highest_version(fence.version)
+        await highest_version(version)
         if self._clock.now_ms() >= deadline:  # The fence may cover the caller's next writes.
             raise DeadlineExceeded("the deadline passed before the invalidation could be executed")
-        covered = self._covered(fence)
+        covered = {guarantee for fence in fences for guarantee in self._covered(fence)}
         # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
         if not all(map(self._ownership.configuration.has_quorum, covered)):
             raise NoOwnerReachable(
                 "not invalidated: no majority for some journaled or strict keys; "
                 "start the missing nodes and retry"
             )
-        self.record(fence)
-        durable = self._wait_durable(fence, max(1, deadline - self._clock.now_ms()))
+        for fence in fences:
+            self.record(fence)
+        durable = self._wait_durable(fences, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
         others = [node_id for node_id in self._processes() if node_id not in unreachable]
         local, *remote = await asyncio.gather(
-            self._remove(fence),
+            self._remove(fences),
             *(self._send(node_id, send_timeout_ms) for node_id in others),
         )
         failed = [node_id for node_id, count in zip(others, remote, strict=True) if count is None]
@@ -185,47 +189,55 @@ class Invalidations:
         """
         removed = 0
         durable = None
-        for fence in fences:
-            if self._shard.fence(fence):
-                self._received.append(fence)
-                durable = self._wait_durable(fence, self._forward_timeout_ms) or durable
-                removed += await self._remove(fence)
-            elif self._in_flight:  # The sweep of this fence, or of a later one, may not have ended.
+        for _, group in groupby(fences, lambda fence: (fence.kind, fence.version)):
+            together = list(group)
+            if new := list(filter(self._shard.fence, together)):
+                self._received.extend(new)
+                durable = self._wait_durable(new, self._forward_timeout_ms) or durable
+                removed += await self._remove(new)
+            # The sweep of a known fence, or of a later one, may not have ended.
+            if new != together and self._in_flight:
                 await asyncio.wait(self._in_flight)
         if durable is not None:
             # A disk error is tolerable: a starting node gets the fences from its peers.
             await durable.future
         return removed
 
-    def _wait_durable(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
-        """Waits for the fence to be journaled; the result is the disk error, if any. None if not required."""
+    def _wait_durable(self, fences: list[Fence], timeout_ms: int) -> Deferred[str] | None:
+        """Waits for recorded fences to be journaled; the result is any disk error. None if not required."""
         journal = self._shard.journal
-        return None if journal is None else journal.wait_for_fence(fence, timeout_ms)
+        if journal is None:
+            return None
+        # The first wait covers all that has been recorded.
+        return next(filter(None, (journal.wait_for_fence(fence, timeout_ms) for fence in fences)), None)
 
-    def _remove(self, fence: Fence) -> asyncio.Future[int]:
-        """Removes the entries that the fence invalidates, even if the caller is cancelled.
+    def _remove(self, fences: list[Fence]) -> asyncio.Future[int]:
+        """Removes the entries of fences of one kind and version, even if the caller is cancelled.
 
-        The fence is already recorded, so nobody would remove the entries later.
+        The fences are already recorded, so nobody would remove the entries later.
         """
-        sweep = asyncio.create_task(self._sweep(fence))
+        sweep = asyncio.create_task(self._sweep(fences))
         self._in_flight.add(sweep)
         sweep.add_done_callback(self._in_flight.discard)
         return asyncio.shield(sweep)
 
-    async def _sweep(self, fence: Fence) -> int:
+    async def _sweep(self, fences: list[Fence]) -> int:
+        kind = fences[0].kind
+
         def on_removed(key: str) -> bool:
-            if plain_kind(fence.kind) is FenceKind.TAG:  # A request for a lease names no tags.
+            if plain_kind(kind) is FenceKind.TAG:  # A request for a lease names no tags.
                 self._shard.settling.changed(key)
             return self._ownership.is_primary(key)
 
         def is_spared(key: str) -> bool:
-            return spares(fence.kind, self._shard.namespaces.of(key).regions)
+            return spares(kind, self._shard.namespaces.of(key).regions)
 
-        plain = Fence(plain_kind(fence.kind), fence.pattern, fence.version)
+        plain = plain_kind(kind)
         try:
-            return await self._sweeps.remove(fence, on_removed, None if fence == plain else is_spared)
+            return await self._sweeps.remove(fences, on_removed, None if kind is plain else is_spared)
         finally:
-            self._shard.changes.invalidated(plain)
+            for fence in fences:
+                self._shard.changes.invalidated(Fence(plain, fence.pattern, fence.version))
 
     def _processes(self) -> dict[str, int]:
         """Returns the other nodes that hold keys, each with its `Seat.process`, or 0 without a seat."""

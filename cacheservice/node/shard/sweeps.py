@@ -71,16 +71,22 @@ class Sweeps:
         self._counts_at = 0
 
     async def remove(
-        self, fence: Fence, counts: Callable[[str], bool], is_spared: Callable[[str], bool] | None = None
+        self,
+        fences: list[Fence],
+        counts: Callable[[str], bool],
+        is_spared: Callable[[str], bool] | None = None,
     ) -> int:
-        """Removes the entries of a tag or prefix invalidation; returns how many satisfy `counts(key)`.
+        """Removes the entries of fences of one kind and version; returns how many satisfy `counts(key)`.
 
         By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
         """
-        if plain_kind(fence.kind) is FenceKind.TAG:
-            steps = self._store.invalidate_tag(fence.pattern, fence.version, is_spared)
+        patterns, version = [fence.pattern for fence in fences], fences[0].version
+        if plain_kind(fences[0].kind) is FenceKind.TAG:
+            steps = self._store.invalidate_tag(patterns, version, is_spared)
         else:
-            steps = self._store.invalidate_prefix(fence.pattern, fence.version, is_spared)
+            steps = (
+                step for each in patterns for step in self._store.invalidate_prefix(each, version, is_spared)
+            )
         counted = 0
         for removed in steps:
             counted += sum(counts(key) for key, _ in removed)

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
 from cacheservice.limits import (
     MAX_BATCH,
+    MAX_INVALIDATED_TAGS,
     MAX_COLLECTION_BYTES,
     MAX_KEY_BYTES,
     MAX_TAG_BYTES,
@@ -231,10 +232,17 @@ def rate_limit(request: pb.RateLimitRequest) -> RateLimit:
     return with_attempt(RateLimit(key, limit, round(period * 1_000), burst, cost), request)
 
 
-def tag(tag: str) -> str:
-    """Checks a tag to invalidate."""
-    _check_tag("tag", "", tag)
-    return tag
+def invalidated_tags(request: pb.InvalidateTagRequest) -> tuple[str, ...]:
+    """Checks the tags to invalidate, and returns each once."""
+    if not request.tags:
+        _check_tag("tag", "", request.tag)
+        return (request.tag,)
+    if request.tag:
+        raise InvalidArgument.of("tag", "empty if tags are given", "both")
+    batch_size("tags", request.tags, MAX_INVALIDATED_TAGS)
+    for tag in request.tags:
+        _check_tag("tags", "tags of ", tag)
+    return tuple(dict.fromkeys(request.tags))
 
 
 def prefix(prefix: str) -> str:

@@ -130,7 +130,7 @@ class AdminServicer:
             raise ClusterIdMismatch.of(self._settings.cluster_id, request.cluster_id)
         caller = self._gateway.authenticate(context.peer_names, context.headers.get("authorization", ""), "")
         timeout_ms = time_left_ms(context)
-        done = await resolve(self._gateway.invalidate(caller, FenceKind.PREFIX, "", timeout_ms))
+        done = await resolve(self._gateway.invalidate(caller, FenceKind.PREFIX, [""], timeout_ms))
         return pb.FlushResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._node.ring_epoch()
         )

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
-from cacheservice.limits import MAX_BATCH
+from cacheservice.limits import MAX_BATCH, MAX_INVALIDATED_TAGS
 from cacheservice.names import RESERVED
 from cacheservice.tools.postgres.mapping import Table
 from cacheservice.tools.postgres.status import REASONS, Status
@@ -55,10 +55,11 @@ class Invalidator:
 
     def invalidate(self, names: Collection[Names]) -> None:
         keys = list({key for each in names for key in each.keys})
-        tags = {tag for each in names for tag in each.tags}
+        tags = list({tag for each in names for tag in each.tags})
         for start in range(0, len(keys), MAX_BATCH):
             self._call(partial(self._client.delete_many, keys[start : start + MAX_BATCH]))
-        self._call_each(self._client.invalidate_tag, tags)
+        for start in range(0, len(tags), MAX_INVALIDATED_TAGS):
+            self._call(partial(self._client.invalidate_tag, *tags[start : start + MAX_INVALIDATED_TAGS]))
         self._status.keys.inc(len(keys))
         self._status.tags.inc(len(tags))
 

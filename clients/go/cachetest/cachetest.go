@@ -97,7 +97,9 @@ func (s *service) InvalidateTag(_ context.Context, r *pb.InvalidateTagRequest) (
 	if s.down.Load() {
 		return nil, errDown
 	}
-	removed := s.store.invalidate(func(_ string, tags []string) bool { return slices.Contains(tags, r.Tag) })
+	removed := s.store.invalidate(func(_ string, tags []string) bool {
+		return slices.ContainsFunc(tags, func(tag string) bool { return tag == r.Tag || slices.Contains(r.Tags, tag) })
+	})
 	return &pb.InvalidateTagResponse{Removed: removed}, nil
 }
 

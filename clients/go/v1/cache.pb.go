@@ -4686,11 +4686,14 @@ func (*WatchResponse_Heartbeat) isWatchResponse_Event() {}
 
 func (*WatchResponse_Gap) isWatchResponse_Event() {}
 
-// The tag to invalidate.
+// The tag or tags to invalidate.
 type InvalidateTagRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The tag, 1 to 128 bytes.
-	Tag           string `protobuf:"bytes,1,opt,name=tag,proto3" json:"tag,omitempty"`
+	// The tag, 1 to 128 bytes. Empty if `tags` is given.
+	Tag string `protobuf:"bytes,1,opt,name=tag,proto3" json:"tag,omitempty"`
+	// Instead of `tag`, up to 1,000 tags, which share the calls between the nodes. Entries with any of them are
+	// removed. After an error, some of the tags may have been invalidated.
+	Tags          []string `protobuf:"bytes,2,rep,name=tags,proto3" json:"tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4730,6 +4733,13 @@ func (x *InvalidateTagRequest) GetTag() string {
 		return x.Tag
 	}
 	return ""
+}
+
+func (x *InvalidateTagRequest) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
 }
 
 // The result of InvalidateTag.
@@ -5566,9 +5576,10 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x15StrictNamespacesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01B\a\n" +
-	"\x05event\"(\n" +
+	"\x05event\"<\n" +
 	"\x14InvalidateTagRequest\x12\x10\n" +
-	"\x03tag\x18\x01 \x01(\tR\x03tag\"r\n" +
+	"\x03tag\x18\x01 \x01(\tR\x03tag\x12\x12\n" +
+	"\x04tags\x18\x02 \x03(\tR\x04tags\"r\n" +
 	"\x15InvalidateTagResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\tR\vunreachable\x12\x1d\n" +

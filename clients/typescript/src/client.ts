@@ -190,7 +190,7 @@ export class Cache<T = unknown> {
   invalidateTag(tag: string, options: CallOptions = {}): Promise<number> {
     return this.#call("invalidate_tag", options, (scope) => {
       check.tag(tag);
-      return this.#invalidate("", scope, (stub, ...rest) => stub.invalidateTag({ tag }, ...rest));
+      return this.#invalidate("", scope, (stub, ...rest) => stub.invalidateTag({ tag, tags: [] }, ...rest));
     });
   }
 

@@ -75,7 +75,7 @@ def test_what_is_gone_is_gone_from_the_sample(gone: str, monkeypatch: pytest.Mon
         case "expired":
             now = 5_000
         case _:
-            assert sum(map(len, store.invalidate_tag("t", 2**64 - 1))) == len(keys)
+            assert sum(map(len, store.invalidate_tag(["t"], 2**64 - 1))) == len(keys)
     assert store.get_many(keys, now) == [None] * len(keys)
     assert store.curve.estimate(2.0, 0.0) == 0.0
     assert [size.hits for size in store.curve._miniatures.values()] == [0, 0, 0]

@@ -62,7 +62,7 @@ def test_invalidation_reaches_every_part(store: PartitionedStore) -> None:
     for key in ("user:1", "session:1", "x"):
         store.set(key, packed(tags=("t",)))
     store.set("user:2", packed())
-    assert sum(map(len, store.invalidate_tag("t", LATEST))) == 3
+    assert sum(map(len, store.invalidate_tag(["t"], LATEST))) == 3
     assert sorted(store) == ["user:2"]
 
 

@@ -185,7 +185,7 @@ def test_compacting_changes_nothing(policy: str) -> None:
     assert {key: store.peek(key, 0) for key in store} == held
     check_books(store)
     maintain(store, 6_000)
-    assert sum(map(len, store.invalidate_tag("red", 1))) == len(held) - store.stats.expired_unseen > 0
+    assert sum(map(len, store.invalidate_tag(["red"], 1))) == len(held) - store.stats.expired_unseen > 0
     assert store.bytes == len(store) == 0
 
 
@@ -399,7 +399,7 @@ def test_keys_whose_hashes_begin_alike_are_found_all_the_same(
     assert [key for _, step in store.scan("", 0) for _, key, _ in step] == [ends[0], *crowd, ends[1]]
     depths = [segment.depth for _, segment in places(store)]
     assert (min(depths), max(depths)) == (1, 10)
-    assert sum(map(len, store.invalidate_tag("all", 1))) == 18
+    assert sum(map(len, store.invalidate_tag(["all"], 1))) == 18
     check_books(store)
 
 
@@ -457,7 +457,7 @@ def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_sp
     segments = len(list(places(store)))
     removed = 0
     others = count()
-    for step in store.invalidate_tag("red", 1) if by == "tag" else store.invalidate_prefix("p:", 1):
+    for step in store.invalidate_tag(["red"], 1) if by == "tag" else store.invalidate_prefix("p:", 1):
         removed += len(step)
         for number in islice(others, 200):
             store.set(f"q:{number}", PLAIN)
@@ -503,5 +503,5 @@ def test_a_step_of_an_invalidation_or_a_scan_looks_at_one_segment(most_in_a_segm
     ends = [end for end, _ in store.scan("p:", 0)]
     assert ends == sorted(set(ends))
     assert ends[-1] == 1 << HASH_BITS
-    assert max(map(len, store.invalidate_tag("red", 1))) <= most_in_a_segment
+    assert max(map(len, store.invalidate_tag(["red"], 1))) <= most_in_a_segment
     assert list(store.scan("p:", 0, 1 << HASH_BITS)) == []

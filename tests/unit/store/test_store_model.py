@@ -124,7 +124,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
     def invalidate_tag(self, tag: str, age: int) -> None:
         version = max(0, self.version - age)
         tagged = {key for key in self._up_to(version) if tag in unpack(Packed(self.held()[key])).tags}
-        self._invalidate(self.store.invalidate_tag(tag, version), tagged)
+        self._invalidate(self.store.invalidate_tag([tag], version), tagged)
 
     @rule(prefix=PREFIXES, age=st.integers(0, 5))
     def invalidate_prefix(self, prefix: str, age: int) -> None:

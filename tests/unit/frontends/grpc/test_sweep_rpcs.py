@@ -87,6 +87,9 @@ async def test_a_scan_sends_values_when_asked_within_one_message(start_node: Sta
 
 
 BAD = [
+    ("InvalidateTag", pb.InvalidateTagRequest(tag="a", tags=["b"]), "tag"),
+    ("InvalidateTag", pb.InvalidateTagRequest(tags=["a", ""]), "tags"),
+    ("InvalidateTag", pb.InvalidateTagRequest(tags=["a"] * 1_001), "tags"),
     ("InvalidateTag", pb.InvalidateTagRequest(), "tag"),
     ("InvalidateTag", pb.InvalidateTagRequest(tag="x" * 129), "tag"),
     ("InvalidateTag", pb.InvalidateTagRequest(tag="a\0b"), "tag"),
@@ -144,7 +147,7 @@ async def test_invalidations_and_scans_reach_all_nodes(several: list[grpc.aio.Ch
     assert sorted(keys) == sorted([f"item:{n}" for n in range(60)] + [f"other:{n}" for n in range(40)])
     assert list(page.unreachable) == []
     assert (await caches[2].InvalidatePrefix(pb.InvalidatePrefixRequest(prefix="item:1"))).removed == 11
-    assert (await caches[1].InvalidateTag(pb.InvalidateTagRequest(tag="t"))).removed == 49
+    assert (await caches[1].InvalidateTag(pb.InvalidateTagRequest(tags=["s", "t", "t"]))).removed == 49
     for cache in caches:
         found = await cache.BatchGet(pb.BatchGetRequest(keys=[f"item:{n}" for n in range(60)]))
         assert {result.response.outcome for result in found.results} == {pb.GET_OUTCOME_MISS}

@@ -132,7 +132,7 @@ async def test_an_invalidation_spares_local_keys_and_later_writes(kind: FenceKin
     world = await World(("ap", "eu", "us")).start()
     await world.do("us", *(Set(key, b"old", tags=("t",)) for key in ("c:1", "c:2", "cart")))
     await world.quiet()
-    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(kind, pattern, 1_000)
+    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(kind, ["x", pattern, "y"], 1_000)
     await world.do("eu", Delete("c:2"), Set("c:2", b"new", tags=("t",)))
     await world.quiet()
     assert await world.values("c:1", "c:2") == [None, b"new"] * 3

@@ -56,6 +56,18 @@ async def test_each_entry_is_removed_everywhere_and_counted_once(
     assert await invalidate(cluster, "n3", kind, pattern) == InvalidationResult(0, ())
 
 
+async def test_many_tags_take_as_many_calls_as_one(cluster: Cluster) -> None:
+    await cluster.execute("n1", *(Set(key, b"v", tags=(key, key[:6])) for key in KEYS))
+    calls = []
+    for tags, removed in ((["unused"], 0), (KEYS[1:], len(KEYS) - 1)):
+        cluster.requests.clear()
+        done = await cluster.nodes["n1"].invalidations.invalidate(FenceKind.TAG, tags, TIMEOUT_MS)
+        assert done == InvalidationResult(removed, ())
+        calls.append(len(cluster.requests))
+    assert calls[0] == calls[1]
+    assert held(cluster) == {KEYS[0]}
+
+
 async def test_what_the_pattern_does_not_cover_stays(cluster: Cluster) -> None:
     await cluster.execute("n1", Set("user:1x", b"v", tags=("other",)), Set("other", b"v", tags=("t",)))
     assert (await invalidate(cluster, "n2", FenceKind.PREFIX, "user:1x")).removed == 1

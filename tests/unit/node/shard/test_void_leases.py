@@ -129,7 +129,7 @@ class LoadersBesideModel(RuleBasedStateMachine):
             list(
                 shard.store.invalidate_prefix("a", fence.version)
                 if how == "prefix"
-                else shard.store.invalidate_tag("t", fence.version)
+                else shard.store.invalidate_tag(["t"], fence.version)
             )
             if how == "tag" and shard.holds("a"):
                 # A plain write, without the tag, stays.

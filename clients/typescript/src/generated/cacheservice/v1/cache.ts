@@ -436,6 +436,7 @@ export interface WatchResponse_StrictNamespacesEntry {
 
 export interface InvalidateTagRequest {
   tag: string;
+  tags: string[];
 }
 
 export interface InvalidateTagResponse {
@@ -5675,13 +5676,16 @@ export const WatchResponse_StrictNamespacesEntry: MessageFns<WatchResponse_Stric
 };
 
 function createBaseInvalidateTagRequest(): InvalidateTagRequest {
-  return { tag: "" };
+  return { tag: "", tags: [] };
 }
 
 export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
   encode(message: InvalidateTagRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.tag !== "") {
       writer.uint32(10).string(message.tag);
+    }
+    for (const v of message.tags) {
+      writer.uint32(18).string(v!);
     }
     return writer;
   },
@@ -5707,6 +5711,14 @@ export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
             message.tag = reader.string();
             continue;
           }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.tags.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5725,6 +5737,7 @@ export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
   fromPartial(object: DeepPartial<InvalidateTagRequest>): InvalidateTagRequest {
     const message = createBaseInvalidateTagRequest();
     message.tag = object.tag ?? "";
+    message.tags = object.tags?.map((e) => e) || [];
     return message;
   },
 };
