@@ -17,8 +17,9 @@ from django.core.cache.backends.base import (
 from django.utils.module_loading import import_string
 
 from cacheservice.client.commands import Commands
+from cacheservice.client.spelling import shorten
 from cacheservice.client.values.arguments import checked_seconds
-from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, set_or_delete, shorten
+from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, set_or_delete
 from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 

@@ -22,7 +22,8 @@ from dogpile.cache.api import (
 
 from cacheservice import SyncClient
 from cacheservice.client.loading.load import Load
-from cacheservice.contrib.shared_client import SharedClient, claimed_load, set_or_delete, shorten
+from cacheservice.client.spelling import shorten
+from cacheservice.contrib.shared_client import SharedClient, claimed_load, set_or_delete
 from cacheservice.errors import CacheServiceError
 
 _log = logging.getLogger(__name__)

@@ -26,6 +26,7 @@ from starlette.types import Scope
 
 from cacheservice.client.client import Client
 from cacheservice.client.loading.read_through import load_options
+from cacheservice.client.spelling import shorten_tag
 from cacheservice.client.values.arguments import Duration, check_iterable, checked_milliseconds
 from cacheservice.contrib.response_cache.exchange import Exchange, warn_once
 from cacheservice.contrib.response_cache.hooks import Installer, current_exchange, optional_exchange
@@ -36,7 +37,6 @@ from cacheservice.contrib.response_cache.policy import (
     Policy,
     header_names,
     path_tag,
-    shorten_tag,
 )
 from cacheservice.contrib.shared_client import SharedClient
 

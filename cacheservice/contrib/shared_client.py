@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
@@ -24,15 +23,12 @@ from cacheservice.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from cacheservice.limits import MAX_KEY_BYTES
 
 T = TypeVar("T")
 Work: TypeAlias = Callable[[Commands[bytes]], Coroutine[Any, Any, T]]
 
 _log = logging.getLogger(__name__)
 
-_HASH_ROOM: Final = 65 + 4
-"""Bytes kept free for a hash. Hashed keys are longer than all others, so the two never collide."""
 
 REFUSED: Final = (InvalidArgument, ResourceExhausted)
 """Errors with which nodes reject a value, for instance as too large. The old value must then be deleted."""
@@ -209,14 +205,3 @@ async def set_or_delete(cache: Commands[bytes], values: Mapping[str, bytes], ttl
 def claimed_load(plan: LoadPlan) -> Load | None:
     """Returns the load that the caller of a single-key read has to run, if there is one."""
     return next(iter((*plan.due, *plan.refreshes)), None)
-
-
-def shorten(text: str, max_bytes: int = MAX_KEY_BYTES) -> str:
-    """Returns a key or tag of at most `max_bytes`: the text itself, or its prefix and a hash of the whole."""
-    longest = max_bytes - _HASH_ROOM
-    if text.isascii() and len(text) <= longest:
-        return text
-    data = text.encode(errors="surrogatepass")
-    if len(data) <= longest:
-        return text
-    return f"{data[:longest].decode(errors='ignore')}#{sha256(data).hexdigest()}"

@@ -269,7 +269,7 @@ class Gateway:
     def invalidate(
         self, caller: Caller, kind: FenceKind, patterns: Sequence[str], timeout_ms: int | None
     ) -> MaybeDeferred[InvalidationResult]:
-        """Removes the entries with any of the tags or key prefixes from all nodes. Raises PermissionDenied."""
+        """Removes the entries with any of the tags or prefixes from all nodes. Raises PermissionDenied."""
         timeout = self._admit(caller, timeout_ms)
         for pattern in patterns:
             self._access.require(caller, "invalidate", pattern)

@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
-from hashlib import sha256
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from numbers import Number
 from pathlib import PurePath
@@ -37,11 +36,11 @@ from typing import (
 )
 from uuid import UUID
 
+from cacheservice.client.spelling import KeyLayout, bounded, quote_if_ambiguous
 from cacheservice.client.values.codecs import Codec
 from cacheservice.client.values.typed import allows_none, codec_for_result, follows_annotations, has_type
 from cacheservice.client.values.values import Values
 from cacheservice.errors import LoadFailed
-from cacheservice.limits import MAX_KEY_BYTES
 
 Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
@@ -261,12 +260,6 @@ def _is_in_class(function: Callable[..., Any]) -> bool:
     return bool(outside) and outside[-1] != "<locals>"
 
 
-_HASH_MARK: Final = "#"
-_HASH_BYTES: Final = 64
-_MAX_CHARACTER_BYTES: Final = 4
-_MAX_UNHASHED_BYTES: Final = MAX_KEY_BYTES - _MAX_CHARACTER_BYTES
-"""Maximum size of a key without a hash, in bytes. Keys with a hash are longer, so the two never collide."""
-_SEPARATOR: Final = ":"
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 _BY_POSITION: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _BY_NAME: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
@@ -286,8 +279,6 @@ _UNAMBIGUOUS_TYPES: Final = (
 """Types whose different values always have different text forms."""
 _PLAIN: Final = frozenset((int, float, bool))
 _NUMBER: Final = re.compile(r"-?([0-9]+(\.[0-9]+)?(e[+-]?[0-9]+)?|inf)|nan|True|False", re.ASCII)
-_MARKED: Final = re.compile(r"None|'.*|\w+\(.*\)|", re.DOTALL)
-"""Text forms of values other than str. A str that looks like one of them is quoted."""
 
 
 class CallKeys:
@@ -339,7 +330,7 @@ class CallKeys:
         key = self._build(*arguments, **keywords)
         if not isinstance(key, str):
             raise TypeError(f"the key function of {self._name} must return str, not {type(key).__name__}")
-        return _bounded(key)
+        return bounded(key)
 
     def tags(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> tuple[str, ...]:
         if not self._tags:
@@ -433,14 +424,10 @@ class _Field:
 
 @dataclass(frozen=True, slots=True)
 class _Template:
-    """A parsed template: literal texts with fields between them.
+    """A parsed template."""
 
-    The character that ends a field is escaped within it, so every key can be parsed in only one way.
-    """
-
-    literals: tuple[str, ...]
+    layout: KeyLayout
     fields: tuple[_Field, ...]
-    escaped: re.Pattern[str]
 
     @classmethod
     def of(cls, template: str, declared: Mapping[str, type]) -> _Template:
@@ -450,33 +437,10 @@ class _Template:
             if name is not None:
                 found.append(_Field(name, declared.get(name), conversion, spec or ""))
                 literals.append("")
-        ends = {"%"}
-        for position in range(1, len(literals) - 1):
-            end = next((c for c in literals[position] if not c.isalnum() and c != "%"), None)
-            if end is None:
-                literals[position] += _SEPARATOR
-            ends.add(end or _SEPARATOR)
-        escaped = re.compile(f"[{re.escape(''.join(sorted(ends)))}\ud800-\udfff]")
-        return cls(tuple(literals), tuple(found), escaped)
+        return cls(KeyLayout.of(literals), tuple(found))
 
     def render(self, named: Mapping[str, Any]) -> str:
-        key = self.literals[0]
-        for position, field in enumerate(self.fields, 1):
-            key += self.escaped.sub(_escape, field.text(named)) + self.literals[position]
-        return key
-
-
-def _escape(match: re.Match[str]) -> str:
-    return "".join(f"%{byte:02X}" for byte in match[0].encode(errors="surrogatepass"))
-
-
-def _bounded(key: str) -> str:
-    """Returns the key, or its beginning and a hash if it is too long."""
-    data = key.encode(errors="surrogatepass")
-    if len(data) <= _MAX_UNHASHED_BYTES:
-        return key
-    begin = data[: MAX_KEY_BYTES - _HASH_BYTES - len(_HASH_MARK)].decode(errors="ignore")
-    return f"{begin}{_HASH_MARK}{sha256(data).hexdigest()}"
+        return self.layout.join([field.text(named) for field in self.fields])
 
 
 def _text(value: Any, declared: type | None, name: str) -> str:
@@ -489,8 +453,8 @@ def _text(value: Any, declared: type | None, name: str) -> str:
     if value is None:
         return "None"
     if kind is str:
-        looks_other = _MARKED.fullmatch(value) or (declared is None and _NUMBER.fullmatch(value))
-        return f"'{value}'" if looks_other or declared not in (None, str) else value
+        looks_other = _NUMBER.fullmatch(value) if declared is None else declared is not str
+        return f"'{value}'" if looks_other else quote_if_ambiguous(value)
     if (declared is None and kind in _PLAIN) or (kind is declared and isinstance(value, _UNAMBIGUOUS_TYPES)):
         return str(value)
     return _literal(value, name)

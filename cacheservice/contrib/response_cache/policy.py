@@ -23,9 +23,9 @@ from uuid import UUID
 from starlette.types import Scope
 
 from cacheservice.client.loading.load import CachingOptions
+from cacheservice.client.spelling import shorten, shorten_tag
 from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, address_of, headers_of
-from cacheservice.contrib.shared_client import SharedClient, shorten
-from cacheservice.limits import MAX_TAG_BYTES
+from cacheservice.contrib.shared_client import SharedClient
 
 CREDENTIALS: Final = frozenset((b"authorization", b"cookie"))
 
@@ -177,12 +177,6 @@ def path_tag(namespace: str, path: str) -> str:
         path = decoded
     segments = (str(_canonical(segment)) for segment in path.partition("?")[0].split("/") if segment)
     return shorten_tag(f"{namespace}:/{'/'.join(segments)}")
-
-
-def shorten_tag(tag: str) -> str:
-    """Returns the tag, shortened with a hash if it is too long, and without characters that nodes reject."""
-    printable = tag if tag.isprintable() else ascii(tag)
-    return printable if len(printable.encode()) <= MAX_TAG_BYTES else shorten(printable, MAX_TAG_BYTES)
 
 
 def _canonical(value: object) -> object:

@@ -9,8 +9,8 @@ from typing import Any, Final, TypeVar
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
 from cacheservice.limits import (
     MAX_BATCH,
-    MAX_INVALIDATED_TAGS,
     MAX_COLLECTION_BYTES,
+    MAX_INVALIDATED_TAGS,
     MAX_KEY_BYTES,
     MAX_TAG_BYTES,
     MAX_TAGS,

@@ -25,6 +25,7 @@ class Column(NamedTuple):
     is_listed: bool
     """False if the publication has a column list without it."""
     version: str
+    """Changes with the column's definition, and with the labels of its enum."""
 
 
 class Definition(NamedTuple):
@@ -75,7 +76,11 @@ SELECT number, c.oid, relnamespace::regnamespace || '.' || quote_ident(relname) 
         SELECT json_object_agg(attname, json_build_array(
             quote_ident(attname), regexp_replace(typoutput::text, '_?out$', ''), attgenerated <> '',
             attlen > 0, attnotnull, relreplident = 'f' OR (attnum = ANY(indkey[0:indnkeyatts - 1])) IS TRUE,
-            r.prattrs IS NULL OR attnum = ANY(r.prattrs), a.xmin::text
+            r.prattrs IS NULL OR attnum = ANY(r.prattrs),
+            concat(a.xmin, (
+                SELECT ' ' || sum(e.xmin::text::bigint) FROM pg_enum e
+                WHERE enumtypid IN (t.oid, typelem, typbasetype)
+            ))
         ) ORDER BY attnum)
         FROM pg_attribute a JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0
     ) AS columns

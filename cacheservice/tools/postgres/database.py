@@ -22,7 +22,14 @@ _DEFAULTS: Final = {
     "tcp_user_timeout": "15000",
 }
 _REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "primary"}
-_SETTINGS: Final = ("DateStyle=ISO", "TimeZone=UTC", "IntervalStyle=postgres", "bytea_output=hex", "jit=off")
+_SETTINGS: Final = (
+    "DateStyle=ISO",
+    "TimeZone=UTC",
+    "IntervalStyle=postgres",
+    "bytea_output=hex",
+    "jit=off",
+    "search_path=pg_catalog",  # Else a user's function could run with the follower's rights.
+)
 _TIMEOUTS: Final = ("wal_sender", "idle_session", "idle_in_transaction_session", "lock", "statement")
 """One for each state of a session, so that the server itself drops the slot of a follower that hangs."""
 
@@ -36,6 +43,8 @@ def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
         raise invalid from None
     # In these cases libpq takes a part of the password for a host, port or database, which its errors show.
     if re.match(r"(?s)\w+://.*[@/?].*@", url) or not re.fullmatch(r"[\d,]*", given.get("port", "")):
+        raise invalid
+    if any("://" in given.get(name, "") for name in ("dbname", "host", "user")):
         raise invalid
     settings = [*_SETTINGS, *(f"{name}_timeout={round(timeout * 1_000)}" for name in _TIMEOUTS)]
     options = " -c ".join([given.get("options", os.environ.get("PGOPTIONS", "")), *settings])
@@ -69,6 +78,16 @@ class Database:
 
     def running_xids(self) -> list[int]:
         rows = self.query("SELECT transactionid FROM pg_locks WHERE locktype = 'transactionid' AND granted")
+        return [int(xid) for (xid,) in rows]
+
+    def writer_xids(self, oids: list[int]) -> list[int]:
+        """Returns the open transactions that may have written to these tables."""
+        rows = self.query(
+            "SELECT x.transactionid FROM pg_locks x JOIN pg_locks r USING (virtualtransaction)"
+            " WHERE x.locktype = 'transactionid' AND x.granted"
+            " AND r.relation = ANY(%s::oid[]) AND r.mode = 'RowExclusiveLock'",
+            oids,
+        )
         return [int(xid) for (xid,) in rows]
 
     def wal_range(self, slot: str) -> range:
@@ -105,6 +124,9 @@ class Stream:
         slot = self._row(f"CREATE_REPLICATION_SLOT {self.slot} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'use')")
         snapshot = Snapshot.parse(self._row("SELECT pg_current_snapshot()")[0])
         self._cursor.execute("COMMIT")
+        if self._connection.get_parameter_status("server_encoding") == "SQL_ASCII":
+            # Else the stream would end at any value that is not UTF-8, even in a column that is not mapped.
+            self._cursor.execute("SET client_encoding = SQL_ASCII")
         options = {"proto_version": "1", "publication_names": quote_ident(publication, self._cursor)}
         self._cursor.start_replication(self.slot, options=options)
         return _lsn(slot[1]), snapshot

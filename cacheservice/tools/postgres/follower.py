@@ -142,6 +142,9 @@ class Session:
         self._backlog = Backlog(self._start)
         self._gaps = set(config.tables)
         self._checkpoint_keys: dict[Table, str] = {}
+        self._publications: dict[Table, list[list[str]]] = {}
+        self._early_writers: dict[Table, list[int]] = {}
+        """Open transactions that may have written to a table before it was published."""
         self._problems: list[Problem] = []
         self._wal_ends: deque[tuple[float, int]] = deque()
         """Times at which the WAL ended at an LSN that is not reached yet. They measure lag with one clock."""
@@ -188,12 +191,14 @@ class Session:
         self._check_server()
         self._measure_wal()
         catalog = read_catalog(self._database, self._config.tables, self._config.publication)
+        self._flush_after_early_writers(catalog)
         self._adopt(catalog)
         self._report_problems(catalog)
         if self._gaps:
             self._close_gaps()
         self._stream.confirm(self._backlog.position)
-        keys = [key for table, key in self._checkpoint_keys.items() if table not in self._gaps]
+        incomplete = self._gaps.union(self._early_writers)
+        keys = [key for table, key in self._checkpoint_keys.items() if table not in incomplete]
         self._cache.write_checkpoints(keys, self._backlog.position, self._config.checkpoint_ttl)
         if not self._gaps and not self._status.is_ready:
             self._status.is_ready = True
@@ -210,6 +215,22 @@ class Session:
         self._status.retained.set(len(retained))
         if len(retained) > self._config.max_wal:
             raise CannotFollow(f"gave up the slot, which retained {len(retained):,} bytes (--max-wal)")
+
+    def _flush_after_early_writers(self, catalog: dict[Table, list[Definition]]) -> None:
+        """ALTER PUBLICATION does not wait for writers, and what they have written by then is never streamed.
+
+        Call it before `_adopt`, whose flush covers the writers that have already ended.
+        """
+        for table, xids in list(self._early_writers.items()):
+            if all(map(self._database.snapshot().sees, xids)):
+                self._cache.flush({table: "schema_change"})
+                del self._early_writers[table]
+        for table, tree in catalog.items():
+            published_by = [each.published_by for each in tree]
+            has_changed = self._publications.get(table, published_by) != published_by
+            if has_changed and (xids := self._database.writer_xids([each.oid for each in tree])):
+                self._early_writers[table] = xids
+            self._publications[table] = published_by
 
     def _adopt(self, catalog: dict[Table, list[Definition]]) -> None:
         """Flushes the tables whose definitions have changed, because DDL changes rows without a message."""

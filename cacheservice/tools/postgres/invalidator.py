@@ -69,7 +69,8 @@ class Invalidator:
         for table in reasons:
             for template in table.templates:
                 if not template.fields:
-                    fixed.add(template.literals[0], is_tag=template.is_tag)
+                    for name in template.render({}, None):
+                        fixed.add(name, is_tag=template.is_tag)
         self._call_each(
             self._client.invalidate_prefix, {each for table in reasons for each in table.prefixes}
         )

@@ -5,10 +5,13 @@ from __future__ import annotations
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from string import Formatter
 from typing import Any, Final, NamedTuple
 
+from cacheservice.client.spelling import KeyLayout, bounded, quote_if_ambiguous, shorten, shorten_tag
 from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
+from cacheservice.names import to_text
 
 _FORMATS: Final[dict[str, Callable[[str], str]]] = {
     "": str,
@@ -47,16 +50,29 @@ class Template:
     def max_bytes(self) -> int:
         return MAX_TAG_BYTES if self.is_tag else MAX_KEY_BYTES
 
-    def render(self, row: Mapping[str, str | None], null: str | None) -> str | None:
-        """Returns the key or tag, or None if no entry can have it. Raises KeyError for a missing column."""
-        name = self.literals[0]
+    @cached_property
+    def _layout(self) -> KeyLayout:
+        return KeyLayout.of(self.literals)
+
+    def render(self, row: Mapping[str, str | None], null: str | None) -> set[str]:
+        """Returns the key or tag as it is, and as `cached`, the adapters and the Redis protocol spell it.
+
+        For most rows these are the same. Raises KeyError for a missing column.
+        """
+        name, arguments = self.literals[0], []
         for field, literal in zip(self.fields, self.literals[1:], strict=True):
             value = row[field.column]
             text = null if value is None else field.render(value)
             if text is None:
-                return None
+                return set()
             name += text + literal
-        return name if 0 < len(name.encode()) <= self.max_bytes else None
+            arguments.append(text if value is None else quote_if_ambiguous(text))
+        if self.is_tag:
+            names = {name, shorten_tag(name)}
+        else:
+            cached = bounded(self._layout.join(arguments))
+            names = {name, cached, bounded(name), shorten(name), to_text(name.encode())}
+        return {each for each in names if 0 < len(each.encode()) <= self.max_bytes}
 
 
 @dataclass(frozen=True, eq=False)

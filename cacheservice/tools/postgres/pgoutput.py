@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from contextlib import suppress
 from struct import unpack_from
 from typing import NamedTuple
 
@@ -37,7 +38,7 @@ def parse_relation(message: bytes) -> Relation:
     relation, offset = Relation([], set()), 3
     for _ in range(int.from_bytes(rest[1:3])):
         end = rest.index(0, offset + 1)
-        name = rest[offset + 1 : end].decode()
+        name = rest[offset + 1 : end].decode(errors="replace")
         relation.columns.append(name)
         if rest[offset] & 1:
             relation.identity.add(name)
@@ -47,18 +48,19 @@ def parse_relation(message: bytes) -> Relation:
 
 def parse_rows(message: bytes, relation: Relation, wanted: Container[str]) -> list[Row]:
     """Returns the wanted columns of the new row of an Insert, the old of a Delete, or both of an Update."""
-    first, offset = _parse_tuple(message, 5, relation, wanted)
+    first, offset = _parse_tuple(message, 5, relation, wanted, {})
     if message.startswith(b"I"):
         return [first]
     # An Update has no old tuple if its identity is unchanged. An old tuple has NULL in all other columns.
     old = {name: value for name, value in first.items() if name in relation.identity}
     if message.startswith(b"D"):
         return [old]
-    new = first if offset == len(message) else _parse_tuple(message, offset, relation, wanted)[0]
-    return [old, old | new]  # The new tuple omits unchanged TOAST values.
+    return [old, first if offset == len(message) else _parse_tuple(message, offset, relation, wanted, old)[0]]
 
 
-def _parse_tuple(message: bytes, offset: int, relation: Relation, wanted: Container[str]) -> tuple[Row, int]:
+def _parse_tuple(
+    message: bytes, offset: int, relation: Relation, wanted: Container[str], old: Row
+) -> tuple[Row, int]:
     row: Row = {}
     offset += 3  # The tuple's kind, and its number of columns.
     for name in relation.columns:
@@ -68,7 +70,10 @@ def _parse_tuple(message: bytes, offset: int, relation: Relation, wanted: Contai
             start = offset + 4
             offset = start + int.from_bytes(message[offset:start])
             if name in wanted:
-                row[name] = message[start:offset].decode()
+                with suppress(UnicodeDecodeError):  # The encoding SQL_ASCII allows any bytes.
+                    row[name] = message[start:offset].decode()
         elif kind == b"n" and name in wanted:
             row[name] = None
+        elif kind == b"u" and name in old:  # An unchanged TOAST value.
+            row[name] = old[name]
     return row, offset

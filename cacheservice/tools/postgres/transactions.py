@@ -14,8 +14,8 @@ MAX_BYTES: Final = 16 * 1024 * 1024
 """Budget of one transaction, and of the committed ones together."""
 _TRANSACTION_BYTES: Final = 1024
 _KEY_BYTES: Final = 128
-_TAG_BYTES: Final = 8 * 1024
-"""Far more than a tag's memory, because each takes a call to all nodes."""
+_TAG_BYTES: Final = 1024
+"""More than a tag's memory here, because every node keeps a fence for it."""
 _XIDS: Final = 2**32
 
 
@@ -69,7 +69,7 @@ class Transaction:
         try:
             for template in table.templates:
                 for row in rows:
-                    if name := template.render(row, table.null):
+                    for name in template.render(row, table.null):
                         self.names[table].add(name, is_tag=template.is_tag)
         except KeyError:
             self.flush(table, "missing_value")

@@ -103,6 +103,7 @@ def test_settings_of_the_server_are_checked(check: Check) -> None:
 def test_no_message_has_the_password(check: Check) -> None:
     passwords = ("secret", "a@secret", "secret/a", "1/secret", "secret%", "a?secret", "a secret")
     urls = [f"postgres://u:{password}@127.0.0.1:1/d" for password in passwords]
+    urls.append("host=postgres://u:secret@h/d")
     for url in (*urls, "postgres://u:secret/d", "password=a secret", "postgresql+x://u:secret@h/d?a=b"):
         done = check(url=url)
         assert done.exit_code in (1, 2)

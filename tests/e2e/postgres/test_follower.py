@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from copy import copy
 from dataclasses import replace
 from threading import Event
 from typing import Any
@@ -107,7 +108,7 @@ def test_old_and_new_rows_invalidate_exactly_their_entries(
         "VACUUM FULL ANALYZE users": "",
         "CREATE INDEX ON users (org)": "",
         "BEGIN; SAVEPOINT s; DELETE FROM users; COMMIT": "u:2 p:8 all",
-        "INSERT INTO users SELECT n, n FROM generate_series(100, 3000) n": "u:1 u:2 p:7 p:8 all",
+        "INSERT INTO users SELECT n, n FROM generate_series(100, 17000) n": "u:1 u:2 p:7 p:8 all",
         "TRUNCATE users": "u:1 u:2 p:7 p:8 all",
     }.items():
         assert removed(cache, follower, database, statement, "u:1 u:2 p:7 p:8 all allow") == expected, (
@@ -163,6 +164,51 @@ def test_partitions_and_changes_of_the_schema(database: Postgres, cache: SyncCli
     }.items():
         assert removed(cache, follower, database, statement, f"{everything} user:1") == expected, statement
     assert follower.metric("problems") == 1
+
+
+def test_a_renamed_enum_label_flushes(database: Postgres, cache: SyncClient, follow: Follow) -> None:
+    database.sql("CREATE TYPE plan AS ENUM ('free'); ALTER TABLE users ADD plan plan")
+    assert removed(cache, follow(), database, "ALTER TYPE plan RENAME VALUE 'free' TO 'basic'", "user:1")
+
+
+def test_a_write_that_precedes_the_publication_and_commits_later(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    follower = follow()
+    database.sql("ALTER PUBLICATION cacheservice DROP TABLE users")
+    with closing(database.connect()) as connection, connection.cursor() as cursor:
+        cursor.execute("BEGIN; INSERT INTO users VALUES (1)")
+        database.sql("ALTER PUBLICATION cacheservice ADD TABLE users")
+        follower.catch_up()
+        cache.set("user:1", b"old")
+        cursor.execute("COMMIT")
+    follower.catch_up()
+    assert cache.get("user:1") is None
+
+
+def test_no_function_of_a_user_is_called(database: Postgres, follow: Follow) -> None:
+    database.sql(
+        "CREATE FUNCTION quote_ident(name) RETURNS text LANGUAGE sql"
+        " AS 'INSERT INTO public.users VALUES (1) ON CONFLICT DO NOTHING; SELECT $1::text'"
+    )
+    follow()
+    assert database.sql("TABLE users") == []
+
+
+def test_bytes_that_are_not_utf8_do_not_end_the_stream(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    database.sql("CREATE DATABASE legacy ENCODING SQL_ASCII TEMPLATE template0")
+    legacy = copy(database)
+    legacy.url += "?dbname=legacy"
+    legacy.sql("CREATE TABLE users (id text PRIMARY KEY, name text)")
+    legacy.sql("CREATE PUBLICATION cacheservice FOR TABLE users")
+    follower, keys = follow(url=legacy.url), "user:é user:2"
+    assert (
+        removed(cache, follower, legacy, r"INSERT INTO users VALUES (E'\xc3\xa9', E'\xe9')", keys) == "user:é"
+    )
+    assert removed(cache, follower, legacy, "UPDATE users SET id = name", keys) == keys
+    assert follower.metric("flushes_total", reason="gap") == 1
 
 
 def test_a_commit_waits_until_it_is_visible_and_holds_up_no_other(

@@ -233,8 +233,7 @@ async def test_a_watcher_does_not_learn_names_of_tags_that_it_may_not_read(
         tags: list[str] = []
         async for event in watch:
             if event.HasField("heartbeat") and not tags:
-                await anna.invalidate_tag("user:1")
-                await anna.invalidate_tag("product:1")
+                await anna.invalidate_tag("user:1", "product:1")
             if event.invalidation.HasField("tag"):
                 tags.append(event.invalidation.tag)
             if len(tags) == 2:

@@ -51,7 +51,7 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/InvalidatePrefix", {"prefix": "product:1"}, SHOP),
     ("CacheService/InvalidatePrefix", {"prefix": "product"}, OPERATORS),
     ("CacheService/InvalidateTag", {"tag": "product:1"}, SHOP),
-    ("CacheService/InvalidateTag", {"tags": ["product:1", "product:2"]}, SHOP),
+    ("CacheService/InvalidateTag", {"tags": ["product:1", "user:1"]}, OPERATORS),
     ("CacheService/Scan", {"prefix": "product:"}, KNOWN),
     ("CacheService/Scan", {}, OPERATORS),
     ("CollectionService/SortedSetAdd", {"key": "cart:z", "members": [{"member": "a"}]}, SHOP),

@@ -1,7 +1,11 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
+from cacheservice.client.loading.decorator import CallKeys
+from cacheservice.client.spelling import shorten_tag
 from cacheservice.tools.postgres.mapping import parse_mapping
 
 
@@ -25,7 +29,23 @@ def test_mistakes_are_named(text: str, message: str) -> None:
         parse_mapping(text)
 
 
-def test_a_key_that_the_cache_would_refuse_is_left_out() -> None:
-    [template] = parse_mapping("tables.t.keys = ['t:{id}']")[0].templates
-    assert template.render({"id": "é" * 511}, None)
-    assert template.render({"id": "é" * 512}, None) is None
+TEXTS = st.text("a1%:'()\n", max_size=4) | st.sampled_from(["None", "é" * 509, "é" * 512])
+
+
+@given(st.sampled_from(["t:{a}:{b}", "t:{a}{b}", "t:{{{a}}}-{b}"]), TEXTS, TEXTS | st.none())
+def test_the_key_of_a_cached_function_is_among_the_names(text: str, a: str, b: str | None) -> None:
+    def function(a: str, b: str | None) -> None: ...
+
+    [template] = parse_mapping(f"tables.t.keys = ['{text}']")[0].templates
+    names = template.render({"a": a, "b": b}, "None")
+    assert CallKeys(function, text, (), ()).key((a, b), {}) in names
+    assert all(len(name.encode()) <= 1_024 for name in names)
+
+
+def test_only_odd_rows_have_other_spellings() -> None:
+    [table] = parse_mapping("tables.t = {keys = ['t:{id}'], tags = ['{id}'], tagged_prefixes = ['p']}")
+    key, tag = table.templates
+    assert key.render({"id": "7"}, None) == {"t:7"}
+    assert key.render({"id": "7%"}, None) == {"t:7%", "t:7%25"}
+    assert tag.render({"id": "x" * 129}, None) == {shorten_tag("x" * 129)}
+    assert tag.render({"id": ""}, None) == set()

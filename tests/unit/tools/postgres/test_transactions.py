@@ -20,8 +20,8 @@ def test_a_large_transaction_flushes_only_its_largest_table() -> None:
         "\n".join(f"tables.{name} = {{tags = ['{{id}}'], tagged_prefixes = ['p']}}" for name in "ab")
     )
     transaction = Transaction(1, 1)
-    for number in range(2_100):
-        transaction.add(large if number < 2_000 else small, [{"id": str(number)}])
+    for number in range(16_400):
+        transaction.add(large if number < 16_300 else small, [{"id": str(number)}])
         assert transaction.size <= MAX_BYTES
     assert list(transaction.flushes) == [large]
     assert len(transaction.names[small].tags) == 100
