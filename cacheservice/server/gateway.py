@@ -267,7 +267,7 @@ class Gateway:
         return then(page, partial(self._finish_scan, caller))
 
     def invalidate(
-        self, caller: Caller, kind: FenceKind, patterns: Sequence[str], timeout_ms: int | None
+        self, caller: Caller, kind: FenceKind, patterns: list[str], timeout_ms: int | None
     ) -> MaybeDeferred[InvalidationResult]:
         """Removes the entries with any of the tags or prefixes from all nodes. Raises PermissionDenied."""
         timeout = self._admit(caller, timeout_ms)

@@ -232,17 +232,17 @@ def rate_limit(request: pb.RateLimitRequest) -> RateLimit:
     return with_attempt(RateLimit(key, limit, round(period * 1_000), burst, cost), request)
 
 
-def invalidated_tags(request: pb.InvalidateTagRequest) -> tuple[str, ...]:
+def invalidated_tags(request: pb.InvalidateTagRequest) -> list[str]:
     """Checks the tags to invalidate, and returns each once."""
     if not request.tags:
         _check_tag("tag", "", request.tag)
-        return (request.tag,)
+        return [request.tag]
     if request.tag:
         raise InvalidArgument.of("tag", "empty if tags are given", "both")
     batch_size("tags", request.tags, MAX_INVALIDATED_TAGS)
     for tag in request.tags:
         _check_tag("tags", "tags of ", tag)
-    return tuple(dict.fromkeys(request.tags))
+    return list(dict.fromkeys(request.tags))
 
 
 def prefix(prefix: str) -> str:
