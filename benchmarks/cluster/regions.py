@@ -121,6 +121,7 @@ async def lags(here: list[str], there: list[str], keys: list[str], rate: int) ->
 def measure_lag(regions: ProcessRegions, options: argparse.Namespace) -> None:
     eu, us, delay_ms = regions["eu"], regions["us"], options.delay * 1_000
     title = f"Lag in ms at {options.rate:,} writes a second, with {delay_ms:.0f} ms one way"
+    first = in_client(lags, eu.addresses, us.addresses, [f"copy:first-{n}" for n in range(200)], 200)
     print_header(title, "mode", "samples", "p50", "p99", "maximum", "goal for p99")
     for mode in MODES:
         keys = [f"{mode}:{number}" for number in range(round(options.rate * options.seconds))]
@@ -132,7 +133,7 @@ def measure_lag(regions: ProcessRegions, options: argparse.Namespace) -> None:
         print_row(
             mode, *(f"{each:,.0f}" for each in (len(found), median(found), p99, max(found), delay_ms + 100))
         )
-    print(f"\nGaps: {gaps_of(eu)}.")
+    print(f"\nGaps: {gaps_of(eu)}. Not included: the first writes on new links, up to {max(first):.2f} s.")
 
 
 def gaps_of(cluster: ProcessCluster) -> int:
