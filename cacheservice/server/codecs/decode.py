@@ -305,17 +305,24 @@ class Decoded:
 def replica(entry: peer_pb2.ReplicaEntry, bounds: Bounds) -> None:
     """Validates a replicated entry against the same limits as a client's write."""
     key_(entry.key)
+    if entry.removed:  # Of a tombstone, nothing else is read.
+        _replica_version(entry.version)
+        return
     is_collection = entry.HasField("collection")
     sent = entry.collection if is_collection else entry
     check_value(memoryview(sent.value)[MAX_IDS_BYTES:] if is_collection else sent.value, bounds)
-    if not 1 <= sent.version <= MAX_VERSION:
-        raise InvalidArgument.of("version", f"1 to {MAX_VERSION}", str(sent.version))
-    if entry.collection.HasField("patch"):
+    _replica_version(sent.version)
+    if is_collection and entry.collection.HasField("patch"):
         _patch(entry.collection.patch)
     for field in ("ttl_ms", "stale_ms", "stale_if_error_ms", "load_ms", "age_ms"):
         if getattr(entry, field) > MAX_AGE_MS:
             raise InvalidArgument.of(field, f"at most {MAX_AGE_MS}", str(getattr(entry, field)))
     tags(entry.tags)
+
+
+def _replica_version(version: int) -> None:
+    if not 1 <= version <= MAX_VERSION:
+        raise InvalidArgument.of("version", f"1 to {MAX_VERSION}", str(version))
 
 
 def _patch(patch: peer_pb2.ValuePatch) -> None:

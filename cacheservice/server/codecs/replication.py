@@ -51,6 +51,7 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
     keys: list[str] = []
     versions: list[int] = []
     plain: list[Packed] = []
+    other_positions: list[int] = []
     fresh = dead_before(now + 1)
     entries = Change.whole_entries(changes)
     has_rows = False
@@ -72,8 +73,12 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
             versions.append(change.version)
             plain.append(packed)
         else:
-            _fill_entry(message.others.add(), change, now)
-            message.other_positions.append(position)
+            other_positions.append(position)
+    if other_positions:
+        message.other_positions.extend(other_positions)
+        add = message.others.add
+        for position in other_positions:
+            _fill_entry(add(), changes[position], now)
     if any(change.completions for change in changes):
         message.completions.extend([change.completions for change in changes])
     if has_rows:
@@ -229,7 +234,8 @@ def _fill_entry(message: peer_pb2.ReplicaEntry, change: Change, now: int) -> Non
     entry = change.entry
     if entry is None:
         message.version, message.removed = change.version, True
-        message.is_absence, message.is_check = change.kind == ABSENCE, change.kind == CHECK
+        if change.kind != WRITE:
+            message.is_absence, message.is_check = change.kind == ABSENCE, change.kind == CHECK
         return
     if entry.collection:
         _fill_collection(message.collection, change, entry.value)
