@@ -12,6 +12,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.outbox.messages import TIMEOUT_MS, RegionTransport, Request, Response
 from cacheservice.node.outbox.outbox import Peer
+from cacheservice.node.regions.parts import Part, by_primary
 from cacheservice.remote_clock import MAX_DRIFT
 
 RETRY_SECONDS = 1.0
@@ -67,25 +68,21 @@ class Members:
 
     async def route(self, request: Request, timeout_ms: int = 0) -> Response:
         """Passes each row to the primary of its key. The rows of a primary that fails are refused."""
-        by_primary: dict[str, list[int]] = {}
-        primary_of = self.ownership.primary_of
-        for position, row in enumerate(request.rows):
-            by_primary.setdefault(primary_of(row.name), []).append(position)
-        refused, clocks, term = by_primary.pop("", []), dict[int, int](), self.ownership.term
+        parts, term = by_primary(self.ownership, request.rows, request.entries), self.ownership.term
+        refused = parts.pop("", Part()).positions
+        clocks: dict[int, int] = {}
 
-        async def send(node_id: str, positions: list[int]) -> None:
-            rows = [request.rows[position] for position in positions]
-            keys = {row.name for row in rows}
-            part = replace(request, rows=rows, entries=[each for each in request.entries if each.key in keys])
+        async def send(node_id: str, part: Part) -> None:
+            positions, passed = part.positions, replace(request, rows=part.rows, entries=part.entries)
             try:
-                response = await self.call(node_id, part, term, timeout_ms)
+                response = await self.call(node_id, passed, term, timeout_ms)
             except PeerUnreachable:
                 refused.extend(positions)
             else:
                 refused.extend(positions[each] for each in response.refused if each < len(positions))
                 clocks.update(response.clocks)
 
-        await asyncio.gather(*(send(*item) for item in by_primary.items()))
+        await asyncio.gather(*(send(*item) for item in parts.items()))
         return Response(sorted(set(refused)), clocks)
 
 

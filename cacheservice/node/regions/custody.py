@@ -26,6 +26,12 @@ from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring
 
 PAUSE_SECONDS = 0.05
+TRIM_MS = 250
+TRIM_ROWS = 2_000
+"""While rows keep coming, replicas trim their copies after this time or so many rows.
+
+A trim is a call to each member. A failover repeats the rows that were acknowledged since the last one.
+"""
 MIN_BACKUP_BYTES = 4 << 20
 
 
@@ -57,9 +63,9 @@ class Custody:
         self._strays: list[Row] = []
         """Rows that the present primaries of their keys may lack."""
         self._is_sharing = False
-        self._trimmed: object = None
-        """The state of the outbox when the replicas last trimmed their copies."""
-        self._reminded_at = clock.now_ms()
+        self._trimmed: tuple[int, list[int], int] = (0, [], 0)
+        """The term, the oldest serials and `Outbox.replicated` when the replicas last trimmed."""
+        self._trimmed_at = self._reminded_at = clock.now_ms()
 
     @property
     def has_backlog(self) -> bool:
@@ -262,11 +268,13 @@ class Custody:
         outbox, term = self._outbox, self._ownership.term
         serials = [outbox.oldest_serial(peer) for peer in outbox.peers]
         state = term, serials, outbox.replicated
-        if state != self._trimmed and not self._has_losses():
+        now, added = self._clock.now_ms(), outbox.replicated - self._trimmed[2]
+        is_due = now - self._trimmed_at >= TRIM_MS or added >= TRIM_ROWS or not any(serials)
+        if is_due and state != self._trimmed and not self._has_losses():
             version = self._shard.next_version()
             rows = [
                 Row(GAP, peer.name, 0, 0, outbox.here, serial=serials[peer.index] or version)
                 for peer in outbox.peers
             ]
             await self._members.broadcast(Request(Action.TRIM, outbox.region, rows), term)
-            self._trimmed = state
+            self._trimmed, self._trimmed_at = state, now

@@ -16,9 +16,12 @@ from cacheservice.node.shard.shard import Shard
 
 MAX_IN_FLIGHT = 32
 MAX_BYTES_IN_FLIGHT = 4 << 20
-SPACING_SECONDS = 0.015
-"""Pause after a batch that has emptied the queue. It spreads the batches in flight over a round trip."""
+BATCHES_PER_ROUND_TRIP = 4
+"""A message costs far more than a row, so rows are collected for a part of the round trip."""
+MIN_SPACING_SECONDS = 0.015
+MAX_SPACING_SECONDS = 0.04
 MIN_DEFERRAL_SECONDS = 0.025
+"""Refused rows are sent again after a quarter of their age, from this time up to RETRY_SECONDS."""
 
 
 class Sender:
@@ -52,6 +55,7 @@ class Sender:
         self._is_stopping = is_stopping
         self._on_compared = on_compared
         self._in_flight: set[Batch] = set()
+        self._round_trip_ms = 0
 
     async def run(self) -> None:
         queue = self._queue
@@ -64,7 +68,12 @@ class Sender:
                 batch.fill(queue, self._max_rows, self._clock.now_ms(), not self._is_stopping())
                 self._in_flight.add(batch)
                 deliveries.create_task(self._deliver(batch, clocks))
-                await asyncio.sleep(0 if queue.slots else SPACING_SECONDS)
+                await asyncio.sleep(0 if queue.slots else self._spacing_seconds())
+
+    def _spacing_seconds(self) -> float:
+        """Returns the pause after a batch that has emptied the queue. It adds at most as much to the lag."""
+        share = self._round_trip_ms / 1_000 / BATCHES_PER_ROUND_TRIP
+        return min(MAX_SPACING_SECONDS, max(MIN_SPACING_SECONDS, share))
 
     def _has_room(self) -> bool:
         limit = 1 if self._peer.status.error else MAX_IN_FLIGHT
@@ -72,7 +81,7 @@ class Sender:
         return len(self._in_flight) < limit and size < MAX_BYTES_IN_FLIGHT
 
     async def _deliver(self, batch: Batch, clocks: dict[int, int]) -> None:
-        peer, rows = self._peer, batch.rows
+        peer, rows, sent_at = self._peer, batch.rows, self._clock.now_ms()
         try:
             response = await self._link.call(
                 Request(Action.DELIVER, self._outbox.region, rows, batch.entries, clocks)
@@ -83,6 +92,7 @@ class Sender:
             self._end(batch)
         else:
             now = self._clock.now_ms()
+            self._round_trip_ms = now - sent_at
             again = batch.settle(response.refused, now)
             peer.status.sent += len(rows) - len(again)
             peer.status.deferred += len(again)
