@@ -44,6 +44,7 @@ class Slot:
         self.floor = 0
         """The highest version that was committed or received."""
         self.lingers = lingers
+        """Whether it stays after its last acknowledgement, to refuse the values that have crossed it."""
         self.size = SLOT_BYTES + PEER_BYTES * peers + text_bytes(row.name)
 
 
@@ -70,7 +71,9 @@ class Peer:
         """Since when it has lacked each slot. Those of keys are ordered by `Row.serial`."""
         self.size = 0
         self.keys = Queue()
+        """Values and removals, which their primary sends."""
         self.others = Queue()
+        """Tags, prefixes and gaps, which the leader sends."""
         self.losses = 0
         """How often rows were lost since the last GAP row reached all nodes."""
         self.status = PeerStatus(name)
@@ -106,6 +109,7 @@ class Outbox:
         """The slots by kind, origin and name."""
         self._tables[VALUE][""] = self.values
         self._lingering: dict[Slot, int] = {}
+        """When each slot was retired, oldest first."""
         self._lingering_bytes = 0
         self._max_lingering_bytes = max(MIN_LINGERING_BYTES, config.queue_bytes // 2)
         self._holds: list[dict[str, dict[int, int]]] = [{} for _ in range(PREFIX + 1)]
@@ -144,7 +148,7 @@ class Outbox:
             else:
                 slot.acked_at[peer.index], peer.pending[slot] = PENDING, now
                 peer.size += slot.size
-        self._settle(slot, now)
+        self._retire(slot, now)
         if self.size > self._max_bytes and row.kind < GAP:
             self._overflow(now)
         return slot
@@ -174,7 +178,7 @@ class Outbox:
     def acknowledge(self, peer: Peer, slot: Slot, now: int) -> None:
         if slot.acked_at[peer.index] == PENDING:
             self._release(peer, slot, now)
-            self._settle(slot, now)
+            self._retire(slot, now)
 
     def acknowledge_all(self, regions: Sequence[str], slot: Slot, now: int) -> None:
         for peer in self.peers:
@@ -269,13 +273,15 @@ class Outbox:
             self._lingering_bytes -= slot.size
 
     def _release(self, peer: Peer, slot: Slot, acked_at: int) -> None:
+        """Ends the wait for one region."""
         if slot.acked_at[peer.index] == PENDING:
             del peer.pending[slot]
             peer.size -= slot.size
             (peer.keys if slot.row.kind < TAG else peer.others).slots.pop(slot, None)
         slot.acked_at[peer.index] = acked_at
 
-    def _settle(self, slot: Slot, now: int) -> None:
+    def _retire(self, slot: Slot, now: int) -> None:
+        """Once no region lacks the slot, lets it linger or removes it."""
         if self.is_pending(slot):
             return
         if not slot.lingers:
@@ -290,12 +296,12 @@ class Outbox:
     def _forget(self, until: int, max_bytes: int) -> None:
         excess = self._lingering_bytes - max_bytes
         oldest: list[Slot] = []
-        for slot, settled_at in self._lingering.items():
-            if settled_at > until and excess <= 0:
+        for slot, retired_at in self._lingering.items():
+            if retired_at > until and excess <= 0:
                 break
             oldest.append(slot)
             excess -= slot.size
-            self.horizon = max(self.horizon, settled_at)
+            self.horizon = max(self.horizon, retired_at)
         for slot in oldest:
             self.remove(slot)
 
@@ -307,7 +313,7 @@ class Outbox:
                 self.lose([peer])
                 for slot in slots:
                     self._release(peer, slot, UNNEEDED)
-                    self._settle(slot, now)
+                    self._retire(slot, now)
 
 
 def _prefixes_of(key: str, prefixes: Collection[str]) -> list[str]:

@@ -1,1 +1,13 @@
-"""Asynchronous replication between clusters; see docs/design/regions.md."""
+"""Asynchronous replication between clusters; see docs/design/regions.md.
+
+A write passes these modules in turn:
+
+    outbox.recorder   makes its row on the primary, and adds it to the outbox
+    outbox.backups    keeps a copy of the row on each replica
+    sender, batch     take committed rows from the outbox, read their values, and call the other region
+    regions, parts    accept the call on any node there, and pass the rows to their primaries
+    arrival           decides conflicts, and changes the entries
+    custody           tells the replicas at the origin to drop their copies
+
+Tags, prefixes and gaps take the way through `fences`. `comparison` and `warming` repair a gap.
+"""

@@ -58,7 +58,7 @@ class Batch:
         for slot in self._slots:
             del queue.slots[slot]
 
-    def settle(self, refused: Sequence[int], now: int) -> list[Slot]:
+    def conclude(self, refused: Sequence[int], now: int) -> list[Slot]:
         """Records the region's response. Returns the slots that must be sent again."""
         self._withheld.update(refused)
         self.entries = []

@@ -87,13 +87,13 @@ class Sender:
                 Request(Action.DELIVER, self._outbox.region, rows, batch.entries, clocks)
             )
         except PeerUnreachable:
-            again = batch.settle(range(len(rows)), self._clock.now_ms())
+            again = batch.conclude(range(len(rows)), self._clock.now_ms())
             await asyncio.sleep(RETRY_SECONDS)
             self._end(batch)
         else:
             now = self._clock.now_ms()
             self._round_trip_ms = now - sent_at
-            again = batch.settle(response.refused, now)
+            again = batch.conclude(response.refused, now)
             peer.status.sent += len(rows) - len(again)
             peer.status.deferred += len(again)
             self._end(batch)
