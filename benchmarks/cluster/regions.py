@@ -161,6 +161,7 @@ def measure_writes(regions: ProcessRegions, options: argparse.Namespace) -> None
         return rate, (wait_in_sync(cluster) - before) * 1e6 / options.keys
 
     with ProcessCluster(options.nodes) as alone:
+        turn(alone, "other")  # The region holds the keys of both modes, and a larger store is slower.
         sides = {"none": alone, **dict.fromkeys(MODES, regions["eu"])}
         _warm_up, *rounds = [
             {name: turn(sides[name], name) for name in sorted(sides, reverse=bool(number % 2))}
