@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from itertools import count
 from typing import Any
 
 import pytest
@@ -51,7 +50,7 @@ async def call(world: World, node_id: str, operation: Operation) -> Any:
 
 def key_of(world: World, *owners: str) -> str:
     ring = world.nodes["n1"].ring
-    return next(key for key in map(str, count()) if ring.owners(key, len(owners)) == owners)
+    return next(key for key in map(str, range(10_000)) if ring.owners(key, len(owners)) == owners)
 
 
 def isolate(world: World, *node_ids: str) -> None:
@@ -257,3 +256,19 @@ def test_nodes_that_start_together_found_one_cluster() -> None:
 
     for seed in range(10):
         run(start(seed))
+
+
+@pytest.mark.slow
+def test_a_lease_outlasts_a_term_without_a_majority() -> None:
+    async def story(world: World) -> None:
+        key, ownership = key_of(world, "n3"), world.nodes["n3"].node.ownership
+        isolate(world, "n4", "n5")
+        await asyncio.sleep(20)
+        lease = (await call(world, "n3", Get(key, lease=TO_LOAD))).lease
+        await world.stand_still(world.nodes["n1"], 3)
+        assert ownership.joined
+        assert "no majority" in ownership.holders(key).refusal
+        assert (await call(world, "n3", Get(key, lease=TO_LOAD))).lease is None
+        assert (await call(world, "n3", Set(key, b"loaded", lease_token=lease.token))).stored
+
+    simulate(5, story, Namespaces(NamespacePolicy(is_strict=True)))

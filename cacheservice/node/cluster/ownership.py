@@ -27,6 +27,8 @@ class Holders:
         """The other nodes that must have a write before it is acknowledged."""
         self.in_sync: list[str] = []
         """The holders that have all acknowledged writes. Empty if these writes were lost with their nodes."""
+        self.last_in_sync: list[str] = []
+        """The owners, members or not, that were in sync in the last known term with a quorum for the key."""
         self.owners: list[str] = []
         """The owners in the present or the target ring. Other replicas are fallbacks for excluded owners."""
         self.targets: list[str] = []
@@ -86,12 +88,12 @@ class Layout:
                 f"{MIN_STRICT_COPIES}); add nodes with another failure_domain"
             )
             return holders
+        holders.last_in_sync = in_sync = placement.in_sync(placed)
         if placement.term != self._configuration.term:
             voters = ", ".join(sorted([voter[0] for voter in placement.voters[-1]]))
             holders.refusal = f"no majority of the nodes ({voters}) is up with its data{_REMEDY}"
             return holders
         present = [each for each in placed if placement.is_present(each, seats)]
-        in_sync = placement.in_sync(placed)
         holders.in_sync = [each for each in in_sync if each in present]
         holders.targets = [each for each in wanted if each in self._members]
         holders.owners = list(dict.fromkeys(present + holders.targets))
@@ -237,7 +239,7 @@ class Ownership:
     def has_missed_no_write(self, key: str) -> bool:
         """Whether this node is in sync for the key or, while it is excluded, no other node serves the key."""
         holders = self.holders(key)
-        return self._node_id in holders.in_sync if self.joined else not holders.primary
+        return self._node_id in holders.last_in_sync if self.joined else not holders.primary
 
     def is_serving(self) -> bool:
         """Whether this node is a member, and has recently heard that its term is the current one."""
