@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
@@ -66,7 +65,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.speculation import run_slice
 from cacheservice.node.shard.time_share import TimeShare
 
-SHORT_MS: Final = 4
+SHORT_MS = 4  # Not Final, which mypyc would inline: tests replace it.
 """Time after which a transaction is abandoned, to be run in slices."""
 
 
