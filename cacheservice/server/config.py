@@ -419,10 +419,10 @@ class Settings(LoadSettings, BaseSettings):
     regions_default: RegionMode = "local"
     """What a write does in the other regions: nothing (local), remove the key (invalidate), or store the
     value (copy). Applies to namespaces without settings of their own; the others have the setting regions."""
-    region_queue_bytes: Annotated[Size, Field(ge=64 * KiB)] = ByteSize(16 * MiB)
+    region_queue_bytes: Annotated[Size, Field(ge=4 * MiB)] = ByteSize(40 * MiB)
     """Memory in each worker for the keys whose changes other regions still lack. Beyond it, those regions
-    later compare or remove whole namespaces. With the copies of other nodes' queues and recently sent keys,
-    a worker needs up to replication_factor + 0.5 times this."""
+    later compare or remove whole namespaces. It includes recently sent keys and the copies of other nodes'
+    queues: the worker's own queue gets 40 % with a replication_factor of 2, and 29 % with 3."""
     region_warm_bytes_per_second: Annotated[Size, Field(ge=64 * KiB)] = ByteSize(8 * MiB)
     """Maximum rate at which a new or emptied region fetches entries from another one."""
     config: FilePath | None = None
@@ -618,6 +618,14 @@ def _check_regions(settings: Settings) -> None:
         setting = f"namespaces.{name}.regions = {mode!r}" if name else f"regions_default = {mode!r}"
         if mode != "local" and settings.is_strict(name):
             raise ValueError(f"{setting} contradicts consistency = 'strict', which holds within one region")
+        if (
+            mode != "local"
+            and (settings.namespaces.get(name, settings).journal or settings.journal) == "write"
+        ):
+            raise ValueError(
+                f"{setting} contradicts journal = 'write': after a cut or a failover, another region can "
+                "remove an acknowledged write. Use journal = 'second', or keep these keys local"
+            )
         if mode != "local" and not settings.region:
             raise ValueError(f"{setting} needs region, the name of this cluster's own region")
 

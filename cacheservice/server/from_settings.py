@@ -40,11 +40,15 @@ def access_of(settings: Settings, own_names: Callable[[], Sequence[str]]) -> Acc
 
 
 def node_config(settings: Settings) -> NodeConfig:
+    copies = max(2, settings.replication_factor)
+    queue_bytes = int(settings.region_queue_bytes / (copies + 0.5))
     regions = RegionsConfig(
         settings.region,
         tuple(sorted(settings.regions)),
-        int(settings.region_queue_bytes),
+        queue_bytes,
         int(settings.region_warm_bytes_per_second),
+        lingering_bytes=queue_bytes // 2,
+        backup_bytes=queue_bytes * (copies - 1),
     )
     return NodeConfig(
         settings.node_id,

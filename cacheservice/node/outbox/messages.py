@@ -24,9 +24,13 @@ class RegionsConfig:
     name: str
     peers: tuple[str, ...]
     queue_bytes: int = 16 << 20
-    """Memory limit of a node's outbox."""
+    """Memory limit of the rows that other regions have not acknowledged."""
     warm_bytes_per_second: int = 8 << 20
     """Maximum rate at which the cluster pulls entries from its peers."""
+    lingering_bytes: int = 1 << 20
+    """Memory limit of the acknowledged and received rows."""
+    backup_bytes: int = 16 << 20
+    """Memory limit of the copies of other nodes' rows."""
 
 
 class Action(IntEnum):

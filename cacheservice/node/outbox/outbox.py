@@ -21,7 +21,6 @@ SLOT_BYTES: Final = 350
 """Approximate size of a row with its slot, without its name."""
 PEER_BYTES: Final = 120
 """Approximate size of a slot's places in the queues of one region."""
-MIN_LINGERING_BYTES: Final = 1 << 20
 PENDING: Final = 1 << 60
 """The time of an acknowledgement that has not come yet."""
 UNNEEDED: Final = -PENDING
@@ -85,7 +84,7 @@ class Peer:
 
 
 class Outbox:
-    """Pending rows take at most `queue_bytes`, and acknowledged ones half as much."""
+    """Pending rows take at most `queue_bytes`, and acknowledged ones `lingering_bytes`."""
 
     def __init__(self, config: RegionsConfig, clock: Clock) -> None:
         self.region = config.name
@@ -111,7 +110,7 @@ class Outbox:
         self._lingering: dict[Slot, int] = {}
         """When each slot was retired, oldest first."""
         self._lingering_bytes = 0
-        self._max_lingering_bytes = max(MIN_LINGERING_BYTES, config.queue_bytes // 2)
+        self._max_lingering_bytes = config.lingering_bytes
         self._holds: list[dict[str, dict[int, int]]] = [{} for _ in range(PREFIX + 1)]
         """When each invalidation in progress expires, by kind, name and `Row.version`."""
 

@@ -32,7 +32,6 @@ TRIM_ROWS = 2_000
 
 A trim is a call to each member. A failover repeats the rows that were acknowledged since the last one.
 """
-MIN_BACKUP_BYTES = 4 << 20
 
 
 class Custody:
@@ -45,13 +44,12 @@ class Custody:
         outbox: Outbox,
         members: Members,
         primary: Primary,
-        queue_bytes: int,
+        backup_bytes: int,
         has_offers: Callable[[], bool],
         on_progress: Callable[[], None],
     ) -> None:
         """`has_offers` returns `Reconciliation.is_pending`."""
-        self._backup_bytes = max(MIN_BACKUP_BYTES, queue_bytes)
-        self.backups = Backups(outbox, self._backup_bytes)
+        self.backups = Backups(outbox, backup_bytes)
         self._shard = shard
         self._clock = clock
         self._outbox = outbox
@@ -97,7 +95,6 @@ class Custody:
         """`is_restored`: this is the node's first term after a restart that may have lost rows."""
         outbox, ownership, current = self._outbox, self._ownership, self._ownership.configuration
         outbox.horizon = self._clock.now_ms()
-        self.backups.max_bytes = self._backup_bytes * max(1, current.volatile.copies - 1)
         is_new_handoff = is_restored or current.handoff != before.handoff
         if ownership.joined and is_new_handoff and self._has_lost_rows(is_restored):
             outbox.lose(outbox.peers)

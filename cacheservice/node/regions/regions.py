@@ -73,7 +73,7 @@ class Regions:
         self._members = members = Members(node_id, ownership, transport, self.handle_member)
         links = {peer.name: Link(peer, region_transport, clock) for peer in outbox.peers}
         self.custody = Custody(
-            shard, clock, outbox, members, primary, config.queue_bytes, has_offers, agreement.reconsider
+            shard, clock, outbox, members, primary, config.backup_bytes, has_offers, agreement.reconsider
         )
         self._comparison = Comparison(shard, clock, outbox, members, links, invalidations)
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)

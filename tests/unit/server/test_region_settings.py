@@ -11,6 +11,7 @@ from cacheservice.server.config import Settings
 from tests.certificates import Authority, settings_of
 
 US = '[regions.us]\naddress = "us:7700"\n'
+DISK = 'data_dir = "data"\n'
 EU = 'region = "eu"\n'
 
 
@@ -23,6 +24,9 @@ EU = 'region = "eu"\n'
         (f'{EU}{US}tokenfile = "x"', "did you mean token_file"),
         (f'{EU}{US}token_file = "{__file__}"', "token_file needs tls_ca"),
         (f'{EU}{US}tls_ca = "{__file__}"', "contains no PEM certificate"),
+        (f'{EU}{DISK}journal = "write"\nregions_default = "copy"', "contradicts journal"),
+        (f'{EU}{DISK}journal = "write"\n[namespaces.a]\nregions = "copy"', "contradicts journal"),
+        (f'{EU}{DISK}[namespaces.a]\njournal = "write"\nregions = "invalidate"', "contradicts journal"),
         ('regions = "copy"', "regions_default"),
         ('[namespaces.a]\nregions = "copy"', "namespaces.a.regions = 'copy' needs region"),
         (f'{EU}consistency = "strict"\nregions_default = "copy"', "regions_default = 'copy' contradicts"),
