@@ -53,6 +53,8 @@ class Queue:
     def __init__(self) -> None:
         self.slots: dict[Slot, None] = {}
         self.filled = Event()
+        self.attempts: dict[Slot, int] = {}
+        """How often each slot's large value was sent without an acknowledgement."""
 
     def add(self, slot: Slot) -> None:
         if not self.slots:
@@ -256,6 +258,9 @@ class Outbox:
         """Ends the holds that are due, and forgets the rows that no message in flight can cross."""
         now = self._clock.now_ms()
         self._forget(now - TIMEOUT_MS, self._max_lingering_bytes)
+        for peer in self.peers:
+            for slot in [each for each in peer.keys.attempts if each not in peer.pending]:
+                del peer.keys.attempts[slot]
         for kind in (TAG, PREFIX):
             for name, held in list(self._holds[kind].items()):
                 for version, until in list(held.items()):

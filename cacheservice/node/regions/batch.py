@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox.messages import BATCH_BYTES, BATCH_ROWS
@@ -10,6 +11,9 @@ from cacheservice.node.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot
 from cacheservice.node.region_rows import TAG, VALUE, Row
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, split_value, tags_of, unpack, version_of
+
+MAX_ATTEMPTS: Final = 4
+"""How often a value above BATCH_BYTES is sent. It may be too large for the receiver, or for a slow link."""
 
 
 def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
@@ -48,10 +52,13 @@ class Batch:
             is_full = len(self.rows) >= max_rows or (len(self.rows) > 0 and self.size + size > BATCH_BYTES)
             if is_full and not self._ends_within_transaction(row):
                 break
-            if packed is not None and not is_full and (earlier is not None or self._may_travel(slot, packed)):
-                self.entries.append(Change(row.name, row.version, packed))
-            elif packed is not None:
-                self._withheld.add(len(self.rows))
+            if packed is not None:
+                is_large = size > BATCH_BYTES
+                must_wait = is_full or (is_large and self._peer.status.error != "")
+                if must_wait or not (earlier is not None or self._may_travel(slot, packed)):
+                    self._withheld.add(len(self.rows))
+                elif not is_large or self._take_attempt(queue, slot):
+                    self.entries.append(Change(row.name, row.version, packed))
             self.rows.append(row)
             self._slots.append(slot)
             self.size += len(row.name) if is_full else size
@@ -72,7 +79,14 @@ class Batch:
                     self._outbox.share(slot)
             elif slot in self._peer.pending:
                 self._peer.pending[slot] = max(self._peer.pending[slot], self._read_at)
+        if self._slots and 0 not in self._withheld:  # A large value is the first of its batch.
+            self._peer.keys.attempts.pop(self._slots[0], None)
         return again
+
+    def _take_attempt(self, queue: Queue, slot: Slot) -> bool:
+        """Returns False if the value is given up, so that its row only removes the older one."""
+        attempts = queue.attempts[slot] = queue.attempts.get(slot, 0) + 1
+        return attempts <= MAX_ATTEMPTS
 
     def _ends_within_transaction(self, following: Row) -> bool:
         has_room = len(self.rows) < 2 * BATCH_ROWS and self.size < 2 * BATCH_BYTES

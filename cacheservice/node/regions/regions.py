@@ -40,6 +40,9 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 
 FENCES_PER_BATCH = 32
+MAX_PATH = 7
+MAX_UNLISTED = 8
+"""Number of regions that rows may name although they are no peers, as after the removal of one."""
 
 
 class Regions:
@@ -66,6 +69,7 @@ class Regions:
         self._agreement = agreement
         self._primary = primary
         self._has_joined = False
+        self._unlisted: set[str] = set()
         self.was_empty = False
         """Whether the node's previous process is known to have stopped with `is_empty`."""
         self.outbox = outbox = Outbox(config, clock)
@@ -185,11 +189,24 @@ class Regions:
         is_for_all = max(kinds, default=0) >= TAG
         if is_for_all and (min(kinds) < TAG or WARMING in kinds or request.action is not Action.DELIVER):
             raise InvalidArgument.of("rows", "all of keys, or all invalidations and gaps", "others")
+        named = {row.name for row in request.rows if row.kind == GAP} if is_for_all else set()
         for path in {row.path for row in request.rows}:
+            if len(path) > MAX_PATH:
+                raise InvalidArgument.of("rows.path", f"at most {MAX_PATH} regions", str(len(path)))
             if path[-1] != request.region or self.outbox.region in path:
                 bound = f"a path that ends at {request.region} and avoids {self.outbox.region}"
                 raise InvalidArgument.of("rows.path", bound, ", ".join(path))
+            named.update(path)
+        self._admit_regions(named)
         return is_for_all
+
+    def _admit_regions(self, named: set[str]) -> None:
+        """Each name takes tables, gaps and comparisons, which no other limit covers."""
+        unlisted = self._unlisted | named.difference(self.outbox.by_name, self.outbox.here)
+        if len(unlisted) > MAX_UNLISTED:
+            bound = f"of at most {MAX_UNLISTED} regions that the setting regions does not list"
+            raise InvalidArgument.of("rows", bound, str(len(unlisted)))
+        self._unlisted = unlisted
 
     def _hold(self, row: Row) -> bool:
         """Returns False for a gap that this node has not repaired yet."""

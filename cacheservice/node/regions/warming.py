@@ -21,6 +21,8 @@ from cacheservice.store import version_of
 
 PARTS = (1 / 16, 1 / 4, 1.0)
 """The hottest fractions of the entries, in the order of pulling. They overlap, because ranks change."""
+MAX_ENTRY_BYTES = 2 << 20
+"""Larger entries are not pulled, so that a response fits into the smallest message limit of any node."""
 PULL_ROWS = 8_000
 PULL_BYTES = 1 << 20
 PULL_MS = 500
@@ -141,7 +143,8 @@ class Warming:
         entries: list[Change] = []
         size, now = 0, self._clock.now_ms()
         for offset, key in enumerate(keys[cursor.offset :], cursor.offset):
-            if self._may_travel(key) and (packed := valid_entry(self._shard, key, now)):
+            packed = valid_entry(self._shard, key, now) if self._may_travel(key) else None
+            if packed is not None and len(packed) <= MAX_ENTRY_BYTES:
                 size += len(key) + len(packed)
                 if len(entries) == BATCH_ROWS or (entries and size > BATCH_BYTES):
                     return Response(entries=entries, cursor=cursor._replace(offset=offset))
