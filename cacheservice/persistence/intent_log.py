@@ -101,7 +101,10 @@ class OutdatedEntries:
         found, number = _read(folder), 0 if snapshot is None else number_of(snapshot)
         is_open = found is not None and found.data[_BOOT] != _CLOSED
         is_allowed = config.restore_after_crash or (folder.is_new and found is None)
-        if (found is None or found.since != number) and snapshot and folder.is_from_elsewhere(snapshot):
+        is_backup = snapshot is not None and folder.is_from_elsewhere(snapshot)
+        self._keeps_only_local = is_backup and bool(namespaces.region_modes())
+        """Other regions do not repeat the changes since a backup, and would pull its old entries."""
+        if (found is None or found.since != number) and is_backup:
             doubt, is_allowed = "is not that of this backup", True
         elif found is None:
             doubt = "is missing or damaged"
@@ -137,6 +140,9 @@ class OutdatedEntries:
         yield SnapshotBlock(FENCES, 0, list(map(fence_row, self.content.fences)))
         for block in blocks:
             current = self.filter(block)
+            if self._keeps_only_local and block.kind in (ENTRIES, REPLACED):
+                local = [row for row in current.rows if not self._namespaces.of(row[0]).regions]
+                current = current._replace(rows=local)
             left_out.add(CHANGED, len(block.rows) - len(current.rows))
             yield current
 
