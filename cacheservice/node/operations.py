@@ -258,6 +258,7 @@ class WriteCollection(Write):
         """Returns the edit, None if nothing changes, and the response."""
         self.show = show
         """Builds the response for a write that is skipped; None if that is an empty one."""
+        self.is_increment = False
         self.is_pop = False
         """Whether the response has the only copy of removed elements, so that it must fit into its
         message."""

@@ -274,8 +274,6 @@ class Primary:
             return None
         recorder = self.recorder
         needs_commit = self._ownership.needs_replication or journal is not None or recorder is not None
-        if recorder is not None:
-            recorder.begin(keys)
         versions, errors, changes = self._shard.set_many(rows, with_changes=needs_commit)
         if recorder is not None:
             recorder.record_many(changes)

@@ -134,8 +134,8 @@ class Database:
     def update(self, name: bytes, value: bytes) -> None:
         self.keyspace.update(self.key(name), value)
 
-    def update_counter(self, name: bytes, value: bytes) -> None:
-        self.keyspace.update_counter(self.key(name), value)
+    def check_counter(self, name: bytes) -> None:
+        self.keyspace.check_counter(self.key(name))
 
     def delete(self, name: bytes) -> bool:
         return self.keyspace.delete(self.key(name))

@@ -141,6 +141,7 @@ def hincrby(db: Database, args: list[bytes]) -> Reply:
     delta, found, field = integer(args[3]), _open(db, args[1]), storable(args[2])
     value, expires = found.get([field]).get(field, (b"0", NEVER))
     total = integer_sum(integer(value, "ERR hash value is not an integer"), delta)
+    db.check_counter(args[1])
     db.edit(args[1], found.set({field: (b"%d" % total, expires)})[0])
     return total
 
@@ -153,6 +154,7 @@ def hincrbyfloat(db: Database, args: list[bytes]) -> Reply:
     found, field = _open(db, args[1]), storable(args[2])
     value, expires = found.get([field]).get(field, (b"0", NEVER))
     total = decimal_sum(decimal(value, "ERR hash value is not a float"), delta)
+    db.check_counter(args[1])
     db.edit(args[1], found.set({field: (total, expires)})[0])
     return total
 

@@ -82,6 +82,8 @@ def _store(db: Database, name: bytes, scores: dict[bytes, float]) -> int:
 def zadd(db: Database, args: list[bytes]) -> Reply:
     flags, pairs = _add_flags(args)
     _check_add(flags, pairs)
+    if b"incr" in flags:
+        db.check_counter(args[1])
     scores = [_score(score) for score in pairs[::2]]
     found, members = _open(db, args[1]), [storable(member) for member in pairs[1::2]]
     written: dict[bytes, float] = {}

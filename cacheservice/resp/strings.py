@@ -55,6 +55,8 @@ def set_(db: Database, args: list[bytes]) -> Reply:
     old = db.get(name) if "get" in options or condition == b"ifeq" else None
     if condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected):
         return old if "get" in options else None
+    if condition == b"nx":
+        db.keyspace.warn_if_shared_lock(db.key(name))
     if expiry == b"keepttl":
         db.update(name, args[2])
     elif expiry and ttl_ms <= 0:
@@ -101,6 +103,7 @@ def msetnx(db: Database, args: list[bytes]) -> Reply:
     if len(args) % 2 and any(db.kind(name) for name in args[1::2]):
         return 0
     mset(db, args)
+    db.keyspace.warn_if_shared_lock(db.key(args[1]))
     return 1
 
 
@@ -187,7 +190,8 @@ def incr(db: Database, args: list[bytes]) -> Reply:
             raise Error("ERR decrement would overflow")
     value = db.get(args[1])
     total = delta if value is None else integer_sum(integer(value), delta)
-    db.update_counter(args[1], b"%d" % total)
+    db.check_counter(args[1])
+    db.update(args[1], b"%d" % total)
     return total
 
 
@@ -202,7 +206,8 @@ def integer_sum(first: int, second: int) -> int:
 def incrbyfloat(db: Database, args: list[bytes]) -> Reply:
     value = db.get(args[1])
     total = decimal_sum(decimal(b"0" if value is None else value), decimal(args[2]))
-    db.update_counter(args[1], total)
+    db.check_counter(args[1])
+    db.update(args[1], total)
     return total
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from cacheservice.clock import Clock
@@ -28,37 +28,32 @@ from cacheservice.store.entry import created_at
 
 
 class Recorder:
-    """The primary calls `begin` before it writes, and `record` or `record_many` before it commits."""
+    """The primary calls `begin` before an operation, and `record` or `record_many` before it commits."""
 
     def __init__(self, shard: Shard, clock: Clock, outbox: Outbox) -> None:
         self.outbox = outbox
         self._shard = shard
         self._clock = clock
         self._namespaces = shard.namespaces
-        self._any_load_wait = shard.namespaces.any_load_wait
         self._version_before = 0
-        self._loading: set[str] = set()
-        """The keys whose next plain write is a load, by a caller that knows nothing of leases."""
         self._created: dict[str, int] = {}
         """When the values that the current transaction may replace were written."""
 
-    def begin(self, keys: Collection[str]) -> None:
-        shard = self._shard
-        self._version_before = shard.latest_version
-        if self._any_load_wait:
-            policy = self._namespaces.of
-            self._loading = {key for key in keys if policy(key).load_wait_ms and shard.leases.is_held(key)}
+    def begin(self) -> None:
+        self._version_before = self._shard.latest_version
 
     def begin_write(self, operation: Write) -> None:
         """Like `begin`. Raises InvalidArgument for a counter, rate limit or lock that would travel."""
-        if isinstance(operation, (Increment, RateLimit)) or (
-            isinstance(operation, Set) and operation.exact_ttl
+        if (
+            isinstance(operation, (Increment, RateLimit))
+            or (isinstance(operation, Set) and operation.exact_ttl)
+            or (isinstance(operation, WriteCollection) and operation.is_increment)
         ):
             self._namespaces.check_local(operation.key)
-        self.begin((operation.key,))
+        self.begin()
 
     def begin_transaction(self, operation: Transaction) -> None:
-        self.begin(operation.writes)
+        self.begin()
         now, self._created = self._clock.now_ms(), {}
         for key in operation.writes:
             entry = self._shard.store.peek(key, now)
@@ -69,7 +64,7 @@ class Recorder:
         """Records plain writes."""
         now = self._clock.now_ms()
         for change in changes:
-            self._stored(change, self._is_implicit_load(change), now)
+            self._stored(change, False, now)
 
     def record(self, operation: Write, key: str, change: Change | None) -> Change | None:
         """Records what the operation has done to one of its keys. Returns the change to commit."""
@@ -87,8 +82,7 @@ class Recorder:
                 if mode is RegionMode.COPY and self._keeps_value(operation, key, entry):
                     self._add_yielding(change, now)
                 else:
-                    is_set = isinstance(operation, (Set, Transaction)) and not is_collection(entry)
-                    self._stored(change, is_set and self._is_implicit_load(change), now)
+                    self._stored(change, False, now)
                 return change
             may_differ = is_absent(entry) or (mode is RegionMode.INVALIDATE and is_collection(entry))
             if not may_differ:
@@ -106,12 +100,6 @@ class Recorder:
         if isinstance(operation, Transaction):
             return self._created.get(key) == created_at(entry)
         return isinstance(operation, Touch)
-
-    def _is_implicit_load(self, change: Change) -> bool:
-        if not (self._any_load_wait and change.key in self._loading):
-            return False
-        self._loading.remove(change.key)
-        return True
 
     def _stored(self, change: Change, is_load: bool, now: int) -> None:
         mode = self._namespaces.of(change.key).regions

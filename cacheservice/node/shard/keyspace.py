@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from random import Random
 from typing import Final
 
@@ -12,8 +13,11 @@ from cacheservice.node.collections.edit import Edit, Part, composed
 from cacheservice.node.collections.encoding import check_count, check_size, count_in, kind_at, wrong_kind
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, own_expiry, start_of
 from cacheservice.node.operations import Transaction
+from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard, next_expiry_ms
 from cacheservice.store import Entry, Packed, unpack, value_start
+
+_log = logging.getLogger(__name__)
 
 _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
 
@@ -111,10 +115,19 @@ class Keyspace:
         self.check_value_size(len(value))
         self._stage(key, Item("value", self._next_head(key, False), value))
 
-    def update_counter(self, key: str, value: bytes) -> None:
-        """Like `update`. Raises InvalidArgument if another region could replace the counter."""
+    def check_counter(self, key: str) -> None:
+        """Raises InvalidArgument if another region could replace the key, and so undo increments."""
         self._shard.namespaces.check_local(key)
-        self.update(key, value)
+
+    def warn_if_shared_lock(self, key: str) -> None:
+        """Logs, once, that a write which may be a lock travels. It may as well fill the cache."""
+        shard = self._shard
+        if shard.namespaces.of(key).regions is not RegionMode.LOCAL and not shard.has_warned_of_lock:
+            shard.has_warned_of_lock = True
+            _log.warning(
+                "SET NX in a namespace that is replicated between regions: if it takes a lock, "
+                'move the key to a namespace with regions = "local"'
+            )
 
     def check_value_size(self, size: int) -> None:
         """Raises InvalidArgument if a value of `size` bytes would be too large."""

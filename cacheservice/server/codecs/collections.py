@@ -147,7 +147,9 @@ def _sorted_set_increment(request: pb.SortedSetIncrementRequest) -> WriteCollect
         [score] = _sorted_set(stored).scores_of([member])
         return pb.SortedSetIncrementResponse(score=score or 0.0)
 
-    return _write(request, write, show=show, idempotent=False)
+    increment = _write(request, write, show=show, idempotent=False)
+    increment.is_increment = True
+    return increment
 
 
 def _sorted_set_remove(request: pb.SortedSetRemoveRequest) -> WriteCollection:
@@ -284,7 +286,9 @@ def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
         _, [value] = _hash(stored).increment({name: 0}, initial)
         return pb.HashIncrementResponse(value=value)
 
-    return _write(request, write, show=show, idempotent=False)
+    increment = _write(request, write, show=show, idempotent=False)
+    increment.is_increment = True
+    return increment
 
 
 def _list_push(request: pb.ListPushRequest) -> WriteCollection:
