@@ -140,6 +140,8 @@ class Arrival:
         max_ttl_ms = shard.namespaces.of(key).max_ttl_ms
         if max_ttl_ms and not 0 < entry.expires <= self._now + max_ttl_ms:
             entry.expires = self._now + max_ttl_ms
+            if entry.collection:
+                entry.load_ms = 0  # See `own_expiry`.
         if entry.expires and entry.expires + entry.kept_ms <= self._now:
             return None
         if not cold:  # Warming would be in vain, because all keys of a new node are in a window.

@@ -304,3 +304,17 @@ async def test_what_no_region_sends_is_rejected(sent: Request) -> None:
     assert regions is not None
     with pytest.raises(InvalidArgument):
         await regions.handle(sent, 1_000)
+
+
+async def test_a_peer_cannot_invent_regions_without_limit() -> None:
+    world = await World().start()
+    await world.call(
+        "us", Request(Action.DELIVER, "eu", [Row(REMOVAL, "c:1", 1, 1, ("former", "eu"))]), timeout_ms=1_000
+    )
+    for rows in (
+        [Row(GAP, name, 1, 1, ("eu",)) for name in "abcdefghi"],
+        [Row(REMOVAL, "c:1", 1, 1, (name, "eu")) for name in "abcdefghi"],
+        [Row(REMOVAL, "c:1", 1, 1, ("eu",) * 64)],
+    ):
+        with pytest.raises(PeerUnreachable, match=r"at most \d regions"):
+            await world.call("us", Request(Action.DELIVER, "eu", rows), timeout_ms=1_000)
