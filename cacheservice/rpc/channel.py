@@ -18,11 +18,12 @@ from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel, Connector
 from cacheservice.rpc.http2.headers import encode_headers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, PROBE_SECONDS
+from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, MAX_AGE_SECONDS, PROBE_SECONDS
 
 __all__ = [
     "CONNECT_SECONDS",
     "KEEPALIVE_SECONDS",
+    "MAX_AGE_SECONDS",
     "PROBE_SECONDS",
     "BlockingChannel",
     "CallFailed",

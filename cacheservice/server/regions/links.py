@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
+from time import monotonic
 
 from google.protobuf.message import DecodeError
 
@@ -17,7 +19,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.outbox.messages import TIMEOUT_MS, Request, Response
 from cacheservice.node.regions.regions import Regions
-from cacheservice.rpc.channel import CallFailed, Channel, MemoryBudget, node_connector, stub
+from cacheservice.rpc.channel import MAX_AGE_SECONDS, CallFailed, Channel, MemoryBudget, node_connector, stub
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import PEER_SLACK, RegionSettings, Settings
@@ -30,6 +32,8 @@ _log = logging.getLogger(__name__)
 
 CONNECT_SECONDS = 5.0
 """Limit of an attempt to connect. DNS, TCP, TLS and HTTP/2 take a round trip each."""
+RENEWAL_SECONDS = 0.75 * MAX_AGE_SECONDS
+"""Age at which a connection in use is replaced. After the server's GOAWAY, calls would wait for a new one."""
 LOG_MS = 60_000
 """Minimum interval between warnings about a region."""
 FLUSH_SECONDS = 10.0
@@ -49,7 +53,9 @@ class _Link:
         self.has_warned = False
         self._connector = node_connector(max_bytes, self.certificates, budget)
         self._retired: dict[Channel, asyncio.Task[None]] = {}
-        self._open()
+        self._used_since = 0.0
+        self._renewal: asyncio.Task[None] | None = None
+        self._use(self._new_channel())
 
     async def call(self, request: pb.SynchronizeRequest, seconds: float) -> bytes:
         """Returns the response's payload. Raises CacheServiceError or DecodeError."""
@@ -58,19 +64,45 @@ class _Link:
             response: pb.SynchronizeResponse = await self._stub.Synchronize(request, timeout=seconds)
         except CallFailed as failure:
             if channel is self._channel:
-                closing = self._retired[channel] = asyncio.create_task(channel.close(TIMEOUT_MS / 1_000))
-                closing.add_done_callback(lambda _: self._retired.pop(channel))
-                self._open()
+                self._retire(channel)
+                self._use(self._new_channel())
             raise from_call(*failure.status) from None
+        if monotonic() - self._used_since >= RENEWAL_SECONDS and self._renewal is None:
+            self._renewal = asyncio.create_task(self._renew())
         return response.payload
 
     async def close(self) -> None:
+        if self._renewal is not None:
+            self._renewal.cancel()
+            await asyncio.wait((self._renewal,))
         channels = self._channel, *self._retired
         await asyncio.gather(*(channel.close() for channel in channels), *self._retired.values())
 
-    def _open(self) -> None:
-        self._channel = Channel(self.address, self._connector, connect_seconds=CONNECT_SECONDS)
-        self._stub = stub(self._channel, pb.DESCRIPTOR, "RegionService")
+    async def _renew(self) -> None:
+        """Moves new calls to another connection once it is open. A failure keeps the present one."""
+        self._used_since = monotonic()
+        unused = new = self._new_channel()
+        try:
+            with suppress(CallFailed):
+                await new.connect(CONNECT_SECONDS)
+                unused = self._channel
+                self._use(new)
+        finally:
+            self._retire(unused)
+            self._renewal = None
+
+    def _new_channel(self) -> Channel:
+        return Channel(self.address, self._connector, connect_seconds=CONNECT_SECONDS)
+
+    def _use(self, channel: Channel) -> None:
+        self._channel: Channel = channel
+        self._used_since = monotonic()
+        self._stub = stub(channel, pb.DESCRIPTOR, "RegionService")
+
+    def _retire(self, channel: Channel) -> None:
+        """Closes the channel when its calls have ended."""
+        closing = self._retired[channel] = asyncio.create_task(channel.close(TIMEOUT_MS / 1_000))
+        closing.add_done_callback(lambda _: self._retired.pop(channel))
 
 
 class RegionLinks:

@@ -89,6 +89,25 @@ async def test_after_a_refusal_the_balancer_may_choose_another_node(stack: Async
             await links.call("us", request, timeout_ms=10_000)
 
 
+async def test_an_old_connection_serves_until_its_successor_is_open(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    balancer = await Relay.start((await region(stack, "us", "eu")).port, stack)
+    links = (await region(stack, "eu", "us", balancer.port))._links
+
+    async def call(times: int) -> None:
+        for _ in range(times):
+            await links.call("us", Request(Action.DELIVER, "eu"), timeout_ms=10_000)
+
+    await call(1)
+    monkeypatch.setattr("cacheservice.server.regions.links.RENEWAL_SECONDS", 0.0)
+    balancer.to = 1
+    await call(20)
+    balancer.to = (await region(stack, "ap", "eu")).port
+    with pytest.raises(PeerUnreachable, match="region = 'ap'"):
+        await call(1_000)
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("transport")
 async def test_a_value_reaches_a_region_with_a_ca_of_its_own(stack: AsyncExitStack, tmp_path: Path) -> None:
