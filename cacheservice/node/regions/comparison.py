@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -23,6 +23,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.store import Packed, unpack
 
+ROUND_ROWS = 4 * BATCH_ROWS
 ABANDONED_MS = 60_000
 """A comparison is given up if nobody has asked for its result for this long."""
 _FOREVER_MS = 1 << 48
@@ -139,8 +140,7 @@ class Comparison:
         if RegionMode.COPY in modes:
             if shard.tombstones.is_retaining:
                 raise NotReady("a snapshot is being restored")
-            for position, found in shard.store.walk(job.position):
-                keys = [key for key, _ in found if self._is_copied(key)]
+            for position, keys in self._rounds(job.position):
                 parts = [keys[start : start + BATCH_ROWS] for start in range(0, len(keys), BATCH_ROWS)]
                 await asyncio.gather(asyncio.sleep(0), *(self._compare(job.gap, part) for part in parts))
                 if not self._is_wanted(job):
@@ -148,6 +148,19 @@ class Comparison:
                 job.position = position
             self._outdate_evicted()
         job.is_done = True
+
+    def _rounds(self, done: int) -> Iterator[tuple[int, list[str]]]:
+        """Yields the keys for a round trip, with the position after them; and no keys between segments."""
+        keys: list[str] = []
+        position = done
+        for position, found in self._shard.store.walk(done):
+            keys += [key for key, _ in found if self._is_copied(key)]
+            if len(keys) < ROUND_ROWS:
+                yield done, []
+            else:
+                yield position, keys
+                done, keys = position, []
+        yield position, keys
 
     def _outdate_evicted(self) -> None:
         """Evicted entries were not compared, but near caches and the latest snapshot may still have them."""
