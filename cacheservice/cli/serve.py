@@ -159,13 +159,13 @@ def machine_memory() -> int:
 def process_bytes(settings: Settings) -> int:
     """Returns an upper bound of the memory that the node uses, summed over its workers."""
     worker = settings.model_copy(update={"max_memory": ByteSize(settings.max_memory // settings.workers)})
-    each = worker.max_memory * ENTRIES_FACTOR + SLACK_BYTES + worker.buffer_bytes
+    each = worker.max_memory * ENTRIES_FACTOR + SLACK_BYTES + worker.buffer_bytes + worker.region_bytes
     return round(each * settings.workers)
 
 
 def max_memory_for_limit(settings: Settings, limit: int) -> int:
     """The highest max_memory for a container with this limit, in whole MiB; 0 or less if there is none."""
-    rest = limit / KERNEL_FACTOR / settings.workers - SLACK_BYTES
+    rest = limit / KERNEL_FACTOR / settings.workers - SLACK_BYTES - settings.region_bytes
     if settings.max_buffer_memory is not None:
         each = (rest - settings.max_buffer_memory) / ENTRIES_FACTOR
     else:

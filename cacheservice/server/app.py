@@ -326,7 +326,9 @@ class NodeServer:
         """Treats all memory of the process as this node's, and keeps it within its limit."""
         configure_gc()
         store = self._node.shard.store
-        keeping = supervise("memory", partial(enforce_memory_limit, store, self._buffers))
+        keeping = supervise(
+            "memory", partial(enforce_memory_limit, store, self._buffers, self._settings.region_bytes)
+        )
         self._loops.append(asyncio.create_task(keeping))
 
     async def drain(self, seconds: float) -> Drained:

@@ -515,6 +515,11 @@ class Settings(LoadSettings, BaseSettings):
         return self.max_buffer_memory or max(MIN_BUFFER_BYTES, self.max_memory // 8)
 
     @property
+    def region_bytes(self) -> int:
+        """region_queue_bytes, or 0 without other regions."""
+        return self.region_queue_bytes if self.regions else 0
+
+    @property
     def connection_limit(self) -> int:
         """max_connections or its default."""
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -44,9 +44,11 @@ async def maintain_store(shard: Shard, clock: Clock) -> None:
         await asyncio.sleep(0 if more else _IDLE_SECONDS)
 
 
-async def enforce_memory_limit(store: Store | PartitionedStore, buffers: NodeBuffers) -> None:
+async def enforce_memory_limit(
+    store: Store | PartitionedStore, buffers: NodeBuffers, region_bytes: int = 0
+) -> None:
     """Keeps the memory of the whole process within its limit."""
-    memory = MemoryLimiter(store)
+    memory = MemoryLimiter(store, region_bytes)
     while True:
         memory.check(lambda: resident_bytes() - buffers.used)
         more = memory.compact()

@@ -124,12 +124,12 @@ class MemoryLimiter:
     Strict namespaces keep their limit, and the others make up for any `Store.credit` that they use.
     """
 
-    def __init__(self, store: Store | PartitionedStore) -> None:
+    def __init__(self, store: Store | PartitionedStore, region_bytes: int = 0) -> None:
         self.share = 1.0
         """Fraction of its limit that the store may use at present."""
         self._parts = list(store.parts.values())
         self._max_bytes = store.max_bytes
-        self._target = self._max_bytes * MAX_GROWTH + SLACK_BYTES
+        self._target = self._max_bytes * MAX_GROWTH + SLACK_BYTES + region_bytes
         self._seen = 0
         self._trimmed = -self._max_bytes
         self._logged_quarter = 4

@@ -60,6 +60,11 @@ max_memory or 64 MiB by default), and a tenth for kernel memory. In MiB, as a mu
 {{- $buffers = include "cacheservice.mib" . | int -}}
 {{- end -}}
 {{- $process := addf (mulf $mib 1.15) 64 $buffers -}}
+{{- if (.Values.regions).peers -}}
+{{- $queue := get .Values.settings "region_queue_bytes" | default "40MiB" | toString -}}
+{{- if not (regexMatch "^[0-9]+[MG]iB?$" $queue) }}{{ fail "settings.region_queue_bytes must be in MiB or GiB, such as 40MiB" }}{{ end -}}
+{{- $process = include "cacheservice.mib" $queue | addf $process -}}
+{{- end -}}
 {{- mul 64 (divf (mulf $process 1.1) 64 | ceil | int) -}}
 {{- end -}}
 
