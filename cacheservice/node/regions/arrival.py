@@ -3,6 +3,7 @@
 1. A removal always applies.
 2. A value replaces this region's row if it outranks that row, or if its sender had applied that row.
 3. A value is stored only if its sender had applied all removals and gaps that cover it.
+4. A write that loses against a load, a touch or a row without a value becomes a removal.
 
 "Had applied" means that the acknowledgement was here before the value was read, by this node's clock. A value
 that fails rule 2 or 3 is refused. Its sender reads it again later, when it has applied what it lacked.
@@ -101,12 +102,14 @@ class Arrival:
         if not (slot is None or is_known or row.outranks(slot.row) or self._had_applied(slot, row.path)):
             self.refused.append(self._position)
             return
+        if slot is not None and self._is_doubtful_winner(row, packed, slot):
+            self._remove_everywhere(key)
         if packed is not None and self._crosses_removal(key, packed):
             packed = None
             # A comparison takes long. If the value waited for it, its sender's outbox would overflow in turn.
             if self._compared_at != PENDING:
                 self.refused.append(self._position)
-        if slot is not None and is_known:
+        if slot is not None and is_known and not self._was_undone(slot):
             self._repeat(row, slot, None if self._shard.holds(key) else self._store(row, packed, False))
             return
         change = self._store(row, packed, False)
@@ -116,6 +119,26 @@ class Arrival:
         self._relay(
             row, row.stamp, row.written if slot is None else max(row.written, slot.row.written), change
         )
+
+    def _is_doubtful_winner(self, row: Row, packed: Packed | None, slot: Slot) -> bool:
+        """Whether the row displaces a write of this region, although its origin may keep an older value.
+
+        A load or touch has only inherited its rank, and a row without a value may be of a failed write.
+        """
+        own, origin = slot.row, self._outbox.by_name.get(row.path[0], self._peer)
+        if len(own.path) > 1 or own.written in (0, row.written) or slot.acked_at[origin.index] != PENDING:
+            return False
+        return packed is None or row.written != row.stamp
+
+    def _remove_everywhere(self, key: str) -> None:
+        change = removal(self._shard, key, self._now)
+        version = change.version
+        row = Row(REMOVAL, key, version, version, self._outbox.here, version, version)
+        self._commit(change, self._outbox.add(row, self._now))
+
+    def _was_undone(self, slot: Slot) -> bool:
+        """Whether a failover has kept the row, but also the entry that it replaced."""
+        return self._shard.holds(slot.row.name) and not self._shard.holds(slot.row.name, slot.row.version)
 
     def _fill(self, row: Row, packed: Packed | None) -> None:
         key, slot = row.name, self._outbox.values.get(row.name)

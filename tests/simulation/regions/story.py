@@ -51,7 +51,7 @@ class Story:
         self.trace: list[str] = []
         self.regions: dict[str, Region] = {}
         names, skew_ms = NAMES[: 2 + seed % 2], random.choice((0, 500, 3_600_000))
-        self._history = History(clock_error=2 * skew_ms / 1_000 + 0.002)
+        self._history = History(2 * skew_ms / 1_000 + 0.002, kind.has_disks)
         self._queue_bytes = random.choice(kind.queue_bytes)
         policies = {
             mode.name.lower(): NamespacePolicy(journal=kind.journal, regions=mode) for mode in RegionMode
@@ -337,7 +337,8 @@ class Story:
 
     def _check_queues(self, region: Region) -> None:
         for status in region.statuses():
-            if status.queued_bytes > self._queue_bytes:
+            # The rows of gaps come on top, because they are never dropped.
+            if status.queued_bytes > self._queue_bytes + 2 * ROW_BYTES * status.has_gap:
                 raise Violation(f"the queue of {region.name} exceeds its limit: {status}")
             if status.has_gap and self._queue_bytes == AMPLE_BYTES and not self._kind.may_lose_rows:
                 raise Violation(f"{region.name} has a needless gap at {now():.3f}: {status}")

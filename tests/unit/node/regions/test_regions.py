@@ -318,3 +318,14 @@ async def test_a_peer_cannot_invent_regions_without_limit() -> None:
     ):
         with pytest.raises(PeerUnreachable, match=r"at most \d regions"):
             await world.call("us", Request(Action.DELIVER, "eu", rows), timeout_ms=1_000)
+
+
+async def test_a_load_does_not_win_with_the_rank_of_a_deleted_write() -> None:
+    world = await World().start()
+    world.cut.add("eu-us")
+    await world.do("eu", Set("c:1", b"written"))
+    await asyncio.sleep(0.1)
+    await world.do("us", Set("c:1", b"deleted"), Delete("c:1"))
+    await world.load("us", "c:1", b"loaded")
+    await world.quiet()
+    assert b"loaded" not in await world.values("c:1")
