@@ -61,6 +61,8 @@ class Region(World):
         self.links = {peer: Link(self.rng.choice((0.002, 0.08, 0.08, 0.15))) for peer in config.peers}
         self.rows_sent = 0
         """Rows and entries in all messages to other regions."""
+        self.last_arrival = 0.0
+        """When all messages that this region has sent will have arrived."""
         self._everywhere = everywhere
         self._history = history
 
@@ -137,6 +139,7 @@ class Region(World):
             link.recovers_at = max(link.recovers_at, min(deadline, now() + delays[0]))
         if rng.random() < link.disorder:
             delays.append(link.delay + rng.choice(LATE_SECONDS))
+        self.last_arrival = max(self.last_arrival, now() + max(delays))
         return delays
 
 

@@ -310,6 +310,11 @@ class Story:
             self._history.contacts[pair].append((ended, now()))
         await asyncio.sleep(AUDIT_SECONDS)
         self._require_convergence()
+        # A late duplicate of a removal may cause a miss.
+        if (late := max(region.last_arrival for region in self.regions.values()) - now()) > 0:
+            await asyncio.sleep(late)
+            await self._until_silent()
+            self._require_convergence()
         await self._require_arrival(self._random.sample(KEYS, min(10, self._queue_bytes // ROW_BYTES)))
 
     async def _audit(self) -> None:
