@@ -31,7 +31,6 @@ from cacheservice.store import (
     Store,
     dead_before,
     shifted,
-    tags_of,
     value_start,
     version_of,
     versions_of,
@@ -338,7 +337,7 @@ class SkippedEntries:
                 if 0 < limit < len(packed) and len(packed) - value_start(packed) > limit:
                     self.oversized += 1
                 continue
-            if shard.fences.above(key, tags_of(packed)) >= change.version:
+            if shard.fences.covers(key, packed):
                 continue
             if change.version > shard.latest_version and shard.too_far_ahead:
                 self.add(FUTURE_VERSION, 1)

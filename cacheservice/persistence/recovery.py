@@ -52,7 +52,7 @@ from cacheservice.persistence.blocks import (
     restored_changes,
     without_expired,
 )
-from cacheservice.store import tags_of
+from cacheservice.store import origin_of, tags_of
 
 _log = logging.getLogger(__name__)
 
@@ -392,8 +392,8 @@ class BackgroundRestore:
         changes = [
             change
             for change in changes
-            if change.version > fences.forgotten
-            or change.version > fences.forgotten_for(change.key, _tags_in(change))
+            if (origin := _origin_in(change)) > fences.forgotten
+            or origin > fences.forgotten_for(change.key, _tags_in(change))
         ]
         if shard.leases.may_exist:
             # Restoring the entry would end the lease, and the freshly loaded value would be rejected.
@@ -402,6 +402,11 @@ class BackgroundRestore:
             # These namespaces got a journal after the snapshot; newer, replayed values may have been evicted.
             changes = [change for change in changes if not shard.namespaces.of(change.key).journal]
         return changes
+
+
+def _origin_in(change: Change) -> int:
+    packed = change.packed
+    return change.version if packed is None else origin_of(packed)
 
 
 def _tags_in(change: Change) -> tuple[str, ...]:

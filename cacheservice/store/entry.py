@@ -37,7 +37,10 @@ _IS_ABSENT: Final = 2
 _IS_COLLECTION: Final = 4
 _IS_COMPRESSED: Final = 8
 _IS_PROVISIONAL: Final = 16
-_FLAG_BYTES: Final = [bytes((flags,)) for flags in range(32)]
+_HAS_ORIGIN: Final = 32
+_ORIGIN_BYTES: Final = 8
+"""An origin precedes the tags, and counts towards their size."""
+_FLAG_BYTES: Final = [bytes((flags,)) for flags in range(64)]
 _VERSION_START: Final = 8
 _STALE_IF_ERROR_START: Final = _HEADER_SIZE + 8
 _LOAD_MS_START: Final = _HEADER_SIZE + 16
@@ -72,6 +75,7 @@ class Entry(Record):
         absent: bool = False,
         collection: bool = False,
         provisional: bool = False,
+        origin: int = 0,
     ) -> None:
         self.value = value
         self.version = version
@@ -93,6 +97,8 @@ class Entry(Record):
         """Whether the value is a collection, encoded as node/collections describes."""
         self.provisional = provisional
         """Whether the value may come from a lagging origin, so that nothing may extend its life."""
+        self.origin = origin
+        """An earlier version that invalidations compare instead of `version`, or 0; see shard/origins.py."""
 
     @property
     def is_plain(self) -> bool:
@@ -105,6 +111,7 @@ class Entry(Record):
             or self.absent
             or self.collection
             or self.provisional
+            or self.origin
         )
 
     @property
@@ -144,6 +151,9 @@ def pack(entry: Entry) -> Packed:
     tag_bytes = "\0".join(entry.tags).encode() if entry.tags else b""
     flags = _HAS_OPTIONS | _IS_ABSENT * entry.absent | _IS_COLLECTION * entry.collection
     flags |= _IS_PROVISIONAL * entry.provisional
+    if entry.origin:
+        flags |= _HAS_ORIGIN
+        tag_bytes = entry.origin.to_bytes(_ORIGIN_BYTES) + tag_bytes
     header = _header(expires + entry.kept_ms if expires else 0, entry.version, entry.created, flags)
     write_i64_be(header, _signed(entry.stale_ms))
     write_i64_be(header, _signed(entry.stale_if_error_ms))
@@ -206,12 +216,18 @@ def unpack(packed: Packed) -> Entry:
         flags & _IS_ABSENT > 0,
         flags & _IS_COLLECTION > 0,
         flags & _IS_PROVISIONAL > 0,
+        origin_of(packed) if flags & _HAS_ORIGIN else 0,
     )
 
 
 def version_of(packed: bytes) -> int:
     """Reads the entry's version without unpacking the rest."""
     return _uint64_at(packed, _VERSION_START)
+
+
+def origin_of(packed: bytes) -> int:
+    """Returns the version that invalidations compare: `Entry.origin`, or else the entry's own."""
+    return _uint64_at(packed, _OPTIONS_END if packed[FLAGS] & _HAS_ORIGIN else _VERSION_START)
 
 
 def created_at(packed: bytes) -> int:
@@ -352,7 +368,8 @@ def dead_before(time: int) -> bytes:
 
 def tags_of(packed: bytes) -> tuple[str, ...]:
     end = value_start(packed)
-    return tuple(packed[_OPTIONS_END:end].decode().split("\0")) if end > _OPTIONS_END else ()
+    start = _OPTIONS_END + (_ORIGIN_BYTES if packed[FLAGS] & _HAS_ORIGIN else 0)
+    return tuple(packed[start:end].decode().split("\0")) if end > start else ()
 
 
 def _never_dies(packed: bytes) -> bool:

@@ -27,7 +27,7 @@ from cacheservice.store.bounds import (
     SPARE_SHIFT,
 )
 from cacheservice.store.curve import HitRatioCurve
-from cacheservice.store.entry import cost_in_bytes, dead_before, version_of
+from cacheservice.store.entry import cost_in_bytes, dead_before, origin_of, version_of
 from cacheservice.store.lfu import LFU
 from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
 from cacheservice.store.s3fifo import S3FIFO, Adaptive
@@ -356,7 +356,7 @@ class Store:
     def invalidate_tag(
         self, tags: list[str], version: int, is_spared: Callable[[str], bool] | None = None
     ) -> Iterator[list[RemovedEntry]]:
-        """Removes the entries with any of `tags` whose version is at most `version`, and yields them, from
+        """Removes the entries with any of `tags` whose origin is at most `version`, and yields them, from
         one segment per step.
 
         A step costs a look-up per tag, and a deletion for each of up to REMOVALS_PER_STEP entries.
@@ -368,7 +368,7 @@ class Store:
     def invalidate_prefix(
         self, prefix: str, version: int, is_spared: Callable[[str], bool] | None = None
     ) -> Iterator[list[RemovedEntry]]:
-        """Removes the entries whose key begins with `prefix` and whose version is at most `version`, and
+        """Removes the entries whose key begins with `prefix` and whose origin is at most `version`, and
         yields them.
 
         A step looks at every key of one segment, and removes up to REMOVALS_PER_STEP entries.
@@ -474,7 +474,7 @@ class Store:
             for key in keys[start : start + REMOVALS_PER_STEP]:
                 # The segment may have been split since the previous step.
                 packed = self._segments[hash(key) >> self._shift].peek(key, hash(key))
-                if packed is not None and version_of(packed) <= version and self.drop(key):
+                if packed is not None and origin_of(packed) <= version and self.drop(key):
                     removed.append((key, version_of(packed)))
             self.stats.invalidated += len(removed)
             yield removed

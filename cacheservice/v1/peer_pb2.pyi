@@ -767,6 +767,7 @@ class ReplicaEntry(_message.Message):
     IS_ABSENCE_FIELD_NUMBER: _builtins.int
     IS_CHECK_FIELD_NUMBER: _builtins.int
     PROVISIONAL_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     version: _builtins.int
@@ -799,6 +800,8 @@ class ReplicaEntry(_message.Message):
     """With `removed`: nothing changes. The receiver only reports the version of its entry."""
     provisional: _builtins.bool
     """True: the value was loaded within a settle window, and nothing may extend its time to live."""
+    origin: _builtins.int
+    """If not 0, the lower version of the entry from which this one derives. Fences compare it instead."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""
@@ -828,10 +831,11 @@ class ReplicaEntry(_message.Message):
         is_absence: _builtins.bool = ...,
         is_check: _builtins.bool = ...,
         provisional: _builtins.bool = ...,
+        origin: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "is_absence", b"is_absence", "is_check", b"is_check", "key", b"key", "load_ms", b"load_ms", "provisional", b"provisional", "removed", b"removed", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "is_absence", b"is_absence", "is_check", b"is_check", "key", b"key", "load_ms", b"load_ms", "origin", b"origin", "provisional", b"provisional", "removed", b"removed", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1359,8 +1363,16 @@ class ReadingRequest(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     ABOVE_FIELD_NUMBER: _builtins.int
+    FENCE_WITHIN_MS_FIELD_NUMBER: _builtins.int
+    TAGS_ONLY_FIELD_NUMBER: _builtins.int
     above: _builtins.int
     """A version that all later writes of the receiver must exceed."""
+    fence_within_ms: _builtins.int
+    """Milliseconds within which a fence may follow. The receiver sets ReplicaEntry.origin for that long, but for
+    at most ten minutes.
+    """
+    tags_only: _builtins.bool
+    """True: that fence covers only entries with tags."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
@@ -1370,10 +1382,12 @@ class ReadingRequest(_message.Message):
         *,
         header: Global___PeerHeader | None = ...,
         above: _builtins.int = ...,
+        fence_within_ms: _builtins.int = ...,
+        tags_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "fence_within_ms", b"fence_within_ms", "header", b"header", "tags_only", b"tags_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -62,7 +62,7 @@ def check_one_loader(key: str, calls: Sequence[Call]) -> None:
     for one, other in combinations([call for call in calls if call.lease_seconds], 2):
         began, ended = min(one.began, other.began), max(one.ended, other.ended)
         if ended - began < one.lease_seconds - 0.001 and not any(
-            call.action == "set" and call.began <= ended and call.ended >= began for call in calls
+            call.action in ("set", "edit") and call.began <= ended and call.ended >= began for call in calls
         ):
             raise Violation(f"{key} had two loaders at once:\n{one}\n{other}")
 

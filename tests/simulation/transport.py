@@ -118,8 +118,20 @@ class DirectTransport:
             ),
         )
 
-    async def next_version(self, node_id: str, *, above: int = 0, timeout_ms: int) -> int:
-        return await self._ask(node_id, timeout_ms, lambda node: node.shard.version_above(above))
+    async def next_version(
+        self,
+        node_id: str,
+        *,
+        above: int = 0,
+        fence_within_ms: int = 0,
+        tags_only: bool = False,
+        timeout_ms: int,
+    ) -> int:
+        return await self._ask(
+            node_id,
+            timeout_ms,
+            lambda node: node.invalidations.next_version(above, fence_within_ms, tags_only),
+        )
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
         self._record("invalidate", node_id, fences)

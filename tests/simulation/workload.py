@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import count
 from random import Random
 from typing import Any, cast
@@ -27,6 +28,7 @@ from cacheservice.node.operations import (
     Result,
     Set,
     SetResult,
+    Touch,
     Transaction,
     TransactionResult,
     Write,
@@ -146,15 +148,38 @@ class Workload:
                 await host.node.invalidations.invalidate(kind, ["unused", group], deadline.left_ms())
             ).unreachable
 
+        edits = asyncio.create_task(self._keep_editing(group))
         try:
             unreachable = await self._world.network.call(CLIENTS, node.address, 2_500, invalidate)
         except (PeerUnreachable, CacheServiceError):
             return
+        finally:
+            edits.cancel()
         call = Call("set", None, True, began, now(), f"{kind.name} at {node.node_id} without {unreachable}")
         self._world.note(f"{group} {call}")
         for key in CACHED:
             if key.startswith(group):
                 self.history[key].append(call)
+
+    async def _keep_editing(self, group: str) -> None:
+        """Races with an invalidation. The edits give entries new versions, but keep their values."""
+        async with asyncio.TaskGroup() as edits:
+            for key in [key for key in CACHED if key.startswith(group)] * 3:
+                edits.create_task(self._edit(key))
+                await asyncio.sleep(self._world.network.max_delay_ms / 3_000)
+
+    async def _edit(self, key: str) -> None:
+        edits: list[Operation] = [Touch(key, 600_000), transaction(f"EXPIRE {key} 600")]
+        if self._is_strict:  # Where a key can fork, this would count as a later write of the old value.
+            edits.append(Increment(key, 0, if_present=True))
+        edit, node, deadline = self._random.choice(edits), self._candidates(key)[0], Deadline(300)
+        self.history[key].append(Call("edit", None, UNKNOWN, now(), deadline.time, node.node_id))
+
+        async def work(host: SimNode) -> list[Result]:
+            return await host.serve(edit, deadline.left_ms())
+
+        with suppress(PeerUnreachable, CacheServiceError):
+            await self._world.network.call(CLIENTS, node.address, 300, work)
 
     async def _swap(self, key: str) -> None:
         if self._is_strict and self._random.random() < 0.3:

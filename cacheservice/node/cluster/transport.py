@@ -103,8 +103,19 @@ class Transport(Protocol):
         """
         ...
 
-    async def next_version(self, node_id: str, *, above: int = 0, timeout_ms: int) -> int:
-        """Returns a version above all that the node has assigned or seen, after showing it `above`."""
+    async def next_version(
+        self,
+        node_id: str,
+        *,
+        above: int = 0,
+        fence_within_ms: int = 0,
+        tags_only: bool = False,
+        timeout_ms: int,
+    ) -> int:
+        """Returns a version above all that the node has assigned or seen, after showing it `above`.
+
+        `fence_within_ms` and `tags_only` announce a fence; see `Origins.expect_fence`.
+        """
         ...
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:

@@ -19,7 +19,7 @@ MAX_ATTEMPTS: Final = 4
 def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
     """Returns the key's entry, unless a sweep in progress is about to remove it."""
     stored = shard.store.peek(key, now)
-    if stored is None or shard.fences.above(key, tags_of(stored)) >= version_of(stored):
+    if stored is None or shard.fences.covers(key, stored):
         return None
     return shard.compression.decompress(stored)
 

@@ -28,6 +28,8 @@ from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, plain_kind, spares
 
 FENCES_PER_REQUEST = 1_000
+JOIN_MS = 5_000
+"""How long after a node has joined a fence may arrive that was not announced to all members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,9 @@ class Invalidations:
 
     def term_began(self, before: Configuration) -> None:
         """Passes on the recent fences if a member is gone, which may have sent its own to only some nodes."""
+        if not before.keeps_members_of(self._ownership.configuration):
+            # The new member has missed the announcements, or is about to `repeat` its fences.
+            self._shard.origins.expect_fence(JOIN_MS, False)
         if not self._ownership.configuration.keeps_members_of(before):
             for fence in filter(self._shard.fences.holds, self._received):
                 self.record(fence)
@@ -108,8 +113,9 @@ class Invalidations:
     def invalidate(
         self, kind: FenceKind, patterns: str | Sequence[str], timeout_ms: int
     ) -> Coroutine[Any, Any, InvalidationResult]:
-        """Removes the entries with any of the tags or prefixes from all nodes. Concurrent writes may survive.
+        """Removes the entries with any of the tags or prefixes from all nodes.
 
+        A concurrent write may survive, unless it derives from a removed entry.
         Like a write, it needs all members: raises Unavailable unless each has responded, or was excluded,
         within `timeout_ms`. Several patterns take as many calls between nodes as one.
         """
@@ -130,11 +136,13 @@ class Invalidations:
     ) -> InvalidationResult:
         version_timeout_ms = min(self._forward_timeout_ms, max(1, timeout_ms // 3))
         unreachable: list[str] = []
+        tags_only = plain_kind(kind) is FenceKind.TAG
+        self._shard.origins.expect_fence(timeout_ms, tags_only)
 
         async def highest_version(above: int) -> int:
             asked = [node_id for node_id in self._processes() if node_id not in unreachable]
             versions = await asyncio.gather(
-                *(self._peer_version(each, above, version_timeout_ms) for each in asked)
+                *(self._peer_version(each, above, deadline, tags_only, version_timeout_ms) for each in asked)
             )
             unreachable.extend(each for each, version in zip(asked, versions, strict=True) if version is None)
             await self._until_excluded(unreachable, deadline - timeout_ms // 10)
@@ -182,6 +190,11 @@ class Invalidations:
                 raise NotReady(f"{', '.join(missing)} did not confirm the invalidation in time")
             await self._agreement.changed(deadline - self._clock.now_ms())
 
+    def next_version(self, above: int, fence_within_ms: int, tags_only: bool) -> int:
+        """Serves `Transport.next_version`."""
+        self._shard.origins.expect_fence(fence_within_ms, tags_only)
+        return self._shard.version_above(above)
+
     async def apply(self, fences: Iterable[Fence]) -> int:
         """Applies tag and prefix invalidations from another node.
 
@@ -218,8 +231,13 @@ class Invalidations:
         """
         sweep = asyncio.create_task(self._sweep(fences))
         self._in_flight.add(sweep)
-        sweep.add_done_callback(self._in_flight.discard)
+        self._shard.sweeps_running += 1
+        sweep.add_done_callback(self._on_swept)
         return asyncio.shield(sweep)
+
+    def _on_swept(self, sweep: asyncio.Task[int]) -> None:
+        self._in_flight.discard(sweep)
+        self._shard.sweeps_running -= 1
 
     async def _sweep(self, fences: list[Fence]) -> int:
         kind = fences[0].kind
@@ -271,9 +289,14 @@ class Invalidations:
         covered = {policy.guarantee for policy in policies if not spares(fence.kind, policy.regions)}
         return self._ownership.configuration.placements.keys() & covered
 
-    async def _peer_version(self, node_id: str, above: int, timeout_ms: int) -> int | None:
+    async def _peer_version(
+        self, node_id: str, above: int, deadline: int, tags_only: bool, timeout_ms: int
+    ) -> int | None:
+        left_ms = max(0, deadline - self._clock.now_ms())
         try:
-            return await self._transport.next_version(node_id, above=above, timeout_ms=timeout_ms)
+            return await self._transport.next_version(
+                node_id, above=above, fence_within_ms=left_ms, tags_only=tags_only, timeout_ms=timeout_ms
+            )
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
             self._agreement.suspect(node_id)

@@ -224,11 +224,12 @@ class Reconciliation:
                     shard.leases.settle(key, shard.next_version())
                 changes.append(shard.state_of(key))  # A replica may have an entry that was evicted here.
                 continue
-            now, written = self._clock.now_ms(), offer.version
+            now, written = self._clock.now_ms(), theirs.origin or offer.version
             if guarantee is Guarantee.VOLATILE:  # The other side's clock may be ahead of this side's fences.
                 written = min(written, (self._clock.wall_ms() - now + _valid_at(theirs)) << LOGICAL_BITS)
             is_deleted = lag_ms > 0 or theirs.absent or shard.fences.above(key, theirs.tags) >= written
             theirs.version = version = shard.next_version()
+            theirs.origin = 0
             try:
                 stored = None if is_deleted else shard.put(key, version, pack(theirs))
             except ResourceExhausted:

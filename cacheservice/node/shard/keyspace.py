@@ -59,6 +59,8 @@ class Keyspace:
         """Maximum size of the transaction's response and writes together."""
         self.invalidations = shard.settling.invalidations
         """Changes when the settle window of a tag or prefix opens."""
+        self.origin = 0
+        """The lowest origin of the entries that were read, from any of which a write may derive; or 0."""
         self.staged: dict[str, Item] = {}
         self._staged_bytes = 0
         self._undo: dict[str, Item | None] = {}
@@ -233,6 +235,7 @@ class Keyspace:
 
     def _load(self, key: str) -> Item:
         shard, now = self._shard, self.now
+        shard.sweep_key(key, now)
         if key in self._operation.writes:
             packed = shard.store.peek(key, now)
         elif key in self._operation.reads:
@@ -244,6 +247,8 @@ class Keyspace:
         data = shard.compression.decompress(packed)
         start = value_start(data)
         head = unpack(Packed(data[:start]))
+        origin = head.origin or head.version
+        self.origin = min(self.origin or origin, origin)
         if head.collection:
             head.expires, head.load_ms = own_expiry(head.expires, head.load_ms), 0
             return Item(self._kind_of(data, start), head, data, start, [(0, len(data))])

@@ -78,6 +78,7 @@ from cacheservice.node.shard.intents import WriteIntents
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.origins import Origins
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES, ROW_BYTES, is_pop, overflowing_positions
 from cacheservice.node.shard.settling import Settling
 from cacheservice.node.shard.stats.hot_keys import HOT_MS, HotKeyDetector
@@ -101,6 +102,7 @@ from cacheservice.store import (
     is_plain,
     is_provisional,
     load_ms_of,
+    origin_of,
     pack,
     plain_values,
     split_value,
@@ -148,6 +150,9 @@ class Shard:
         """Decompresses stored entries. Version, times and tags can be read without it."""
         self.budgets = budgets or Budgets()
         self.fences = Fences(clock, self.budgets, namespaces)
+        self.origins = Origins(store, clock, self.fences)
+        self.sweeps_running = 0
+        """While it is not 0, the store may hold entries that a fence covers."""
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
         self.settling = Settling(clock, namespaces)
@@ -431,6 +436,7 @@ class Shard:
 
     def _execute_write(self, operation: KeyWrite, now: int) -> tuple[Success, Change | None]:
         self.count_write(operation.key, isinstance(operation, Delete), now)
+        self.sweep_key(operation.key, now)
         if isinstance(operation, WriteCollection):
             return self._collections.write(operation, now)
         if isinstance(operation, Set):
@@ -442,6 +448,14 @@ class Shard:
         if isinstance(operation, Touch):
             return self._touch(operation, now)
         return self._rate_limit(operation, now)
+
+    def sweep_key(self, key: str, now: int) -> None:
+        """Removes an invalidated entry ahead of its sweep, so that no write derives from it."""
+        packed = self.store.peek(key, now) if self.sweeps_running else None
+        if packed is not None and self.fences.covers(key, packed):
+            self.store.drop(key)
+            self._part(key).stats.invalidated += 1
+            self.settling.changed(key)
 
     def _read_collection(self, operation: ReadCollection, now: int) -> CollectionRead:
         result = self._collections.read(operation, now)
@@ -539,6 +553,8 @@ class Shard:
             entry.stale_ms = entry.stale_if_error_ms = 0
         if self.settling.is_on and (operation.lease_token or not operation.exact_ttl):
             self.limit_to_window(key, entry, operation.lease_token)
+        if packed is not None and (operation.if_present or operation.if_version):
+            self.origins.inherit(key, entry, origin_of(packed), now)
         value = operation.value
         if operation.collection:
             entry.collection, value = True, NO_IDS + bytes(value)
@@ -592,7 +608,9 @@ class Shard:
         expires, _, _ = self.expiry_times(operation.key, operation.ttl_ms, 0, now)
         if entry.provisional:
             expires = min(expires or entry.expires, entry.expires)
+        source = _origin_in(entry)
         entry.version, entry.expires = self._versions.next(), expires
+        self.origins.inherit(operation.key, entry, source, now)
         if entry.collection:
             expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, self._clock.wall_ms())
         return TouchResult(True, entry.version), self._write(operation.key, entry)
@@ -622,7 +640,9 @@ class Shard:
         if bucket is None:
             return result, None
         result.version = self._versions.next()
-        return result, self._write(key, Entry(bucket.value, result.version, now, now + bucket.ttl_ms))
+        entry = Entry(bucket.value, result.version, now, now + bucket.ttl_ms)
+        self.origins.inherit(key, entry, _origin_in(current), now)
+        return result, self._write(key, entry)
 
     def _increment(self, operation: Increment, now: int) -> tuple[IncrementResult, Change | None]:
         current = self._fresh_entry(operation.key, now)
@@ -641,6 +661,7 @@ class Shard:
             tags=tags,
             provisional=current is not None and current.provisional,
         )
+        self.origins.inherit(operation.key, entry, _origin_in(current), now)
         return IncrementResult(total, entry.version), self._write(operation.key, entry)
 
     def _entry(
@@ -798,7 +819,7 @@ class Shard:
             return version
         if packed is None and self.settling.is_on and self.tombstones.version(key) < version:
             self.settling.changed(key)  # Even if a later write has overtaken the deletion.
-        if has_fences and self.fences.above(key, tags_of(packed) if packed else ()) >= version:
+        if has_fences and (self.fences.covers(key, packed) if packed else self.fences.above(key) >= version):
             if current is not None and version_of(current) < version:
                 # The entry here was overwritten before the newer one was invalidated.
                 self.remove(key, version)
@@ -1251,7 +1272,9 @@ class Collections:
         entry = Entry(b"", version, now, expires, tags=tags, collection=True)
         if not stored.version:
             self._shard.limit_to_window(operation.key, entry, operation.lease_token)
-        elif is_provisional(stored.packed):
+            return entry
+        self._shard.origins.inherit(operation.key, entry, origin_of(stored.packed), now)
+        if is_provisional(stored.packed):
             entry.make_provisional(_own_expiry(stored, now))
         return entry
 
@@ -1272,6 +1295,10 @@ class Collections:
         return StoredCollection(
             packed, value_start(packed), version_of(packed), wall_ms, self._random, ttl_of(packed, now)
         )
+
+
+def _origin_in(entry: Entry | None) -> int:
+    return 0 if entry is None else entry.origin or entry.version
 
 
 def _own_expiry(stored: StoredCollection, now: int) -> int:

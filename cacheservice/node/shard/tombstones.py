@@ -12,6 +12,7 @@ from typing import NamedTuple
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.shard.namespaces import Namespaces, RegionMode
+from cacheservice.store import origin_of, tags_of
 
 TOMBSTONE_MS = 600_000
 """How long a deletion is remembered; longer than any replicated write can be in flight."""
@@ -164,7 +165,7 @@ def spares(kind: FenceKind, mode: RegionMode) -> bool:
 
 
 class Fence(NamedTuple):
-    """Invalidates all entries that the pattern covers and whose version is not higher."""
+    """Invalidates all entries that the pattern covers and whose `origin_of` is not higher."""
 
     kind: FenceKind
     pattern: str
@@ -236,6 +237,10 @@ class Fences:
         for tag in tags:
             highest = max(highest, self._found.get((FenceKind.TAG, tag), _NOTHING)[0])
         return max(highest, self._shared_above(key, tags)) if self._shared_lengths else highest
+
+    def covers(self, key: str, packed: bytes) -> bool:
+        """Whether the entry is invalid."""
+        return self.above(key, tags_of(packed)) >= origin_of(packed)
 
     def _shared_above(self, key: str, tags: Iterable[str]) -> int:
         mode = self._namespaces.of(key).regions

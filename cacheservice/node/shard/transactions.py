@@ -99,7 +99,9 @@ def _commit(
         if shard.leases.is_held(key):
             staged[key] = keyspace.item(key)
     entries = {
-        key: _packed(item, version, keyspace) for key, item in staged.items() if item.kind or item.data
+        key: _packed(shard, key, item, version, keyspace)
+        for key, item in staged.items()
+        if item.kind or item.data
     }
     if staged and shard.unconfirmed.by_key:
         sizes = {key: shard.stored_bytes(key) for key in operation.writes if key not in staged}
@@ -142,9 +144,10 @@ def _commit(
     return changes
 
 
-def _packed(item: Item, version: int, keyspace: Keyspace) -> Packed:
+def _packed(shard: Shard, key: str, item: Item, version: int, keyspace: Keyspace) -> Packed:
     head, end = item.head, len(item.data)
     head.version = version
+    shard.origins.inherit(key, head, keyspace.origin, keyspace.now)
     if not item.kind:
         head, end = ids_only_entry(version, keyspace.now), start_of(item.data, item.start)
     elif head.collection:

@@ -246,7 +246,10 @@ class PeerExchange:
 
     def _reading(self, request: peer_pb2.ReadingRequest) -> peer_pb2.ReadingResponse:
         self.check(request.header)
-        return peer_pb2.ReadingResponse(version=self._node.shard.version_above(request.above))
+        version = self._node.invalidations.next_version(
+            request.above, request.fence_within_ms, request.tags_only
+        )
+        return peer_pb2.ReadingResponse(version=version)
 
     def _hints(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         hints = request.hints

@@ -238,10 +238,23 @@ class GrpcTransport:
         except CacheServiceError as error:
             raise PeerUnreachable(node_id, error.message, maybe_executed=True) from None
 
-    async def next_version(self, node_id: str, *, above: int = 0, timeout_ms: int) -> int:
+    async def next_version(
+        self,
+        node_id: str,
+        *,
+        above: int = 0,
+        fence_within_ms: int = 0,
+        tags_only: bool = False,
+        timeout_ms: int,
+    ) -> int:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
             return peer_pb2.PeerServiceExchangeRequest(
-                reading=peer_pb2.ReadingRequest(header=self._headers.to(node_id), above=above)
+                reading=peer_pb2.ReadingRequest(
+                    header=self._headers.to(node_id),
+                    above=above,
+                    fence_within_ms=fence_within_ms,
+                    tags_only=tags_only,
+                )
             )
 
         request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.reading.version])
