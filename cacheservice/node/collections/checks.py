@@ -19,6 +19,7 @@ from cacheservice.node.collections.encoding import (
 )
 from cacheservice.node.collections.hashes import NEVER, TIME_BYTES
 from cacheservice.node.collections.sorted_sets import SCORE_BYTES, PackedSortedSet, fingerprint_of
+from cacheservice.node.collections.stored import MAX_IDS_BYTES, NO_IDS, start_of
 from cacheservice.node.collections.strings import PackedStrings, end_of
 
 
@@ -35,6 +36,14 @@ def check(value: bytes) -> None:
             if _is_valid(value, kind, flags, count):
                 return
     raise InvalidArgument("the value of a collection is damaged", field="value")
+
+
+def check_stored(value: bytes) -> None:
+    """Like `check`, for an entry's value: request ids, and then a collection unless it was emptied."""
+    if len(value) < len(NO_IDS) or (start := start_of(value, 0)) > min(len(value), MAX_IDS_BYTES):
+        raise InvalidArgument("the request ids of a collection are damaged", field="value")
+    if start < len(value):
+        check(value[start:])
 
 
 def _is_valid(value: bytes, kind: int, flags: int, count: int) -> bool:

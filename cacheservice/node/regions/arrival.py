@@ -11,16 +11,30 @@ that fails rule 2 or 3 is refused. Its sender reads it again later, when it has 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
-from cacheservice.errors import ResourceExhausted
+from cacheservice.errors import CollectionTooLarge, InvalidArgument, ResourceExhausted
+from cacheservice.node.collections.checks import check_stored
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox.messages import TIMEOUT_MS
 from cacheservice.node.outbox.outbox import PENDING, Outbox, Peer, Slot
 from cacheservice.node.region_rows import REMOVAL, VALUE, Row
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import Packed, pack, tags_of, unpack
+from cacheservice.store import Packed, is_collection, pack, tags_of, unpack, value_of
+
+_log = logging.getLogger(__name__)
+
+
+def _is_malformed(packed: Packed) -> bool:
+    try:
+        if is_collection(packed):
+            check_stored(value_of(packed))
+    except (InvalidArgument, CollectionTooLarge) as error:
+        _log.warning("rejected an entry from another region: %s", error)
+        return True
+    return False
 
 
 def is_repetition(row: Row, known: Row) -> bool:
@@ -152,8 +166,8 @@ class Arrival:
             self._commit(change)
 
     def _store(self, row: Row, packed: Packed | None, cold: bool) -> Change | None:
-        """Stores the entry under a version of this cluster. Returns None if it is dead or does not fit."""
-        if packed is None:
+        """Stores the entry under a version of this cluster. None if it is malformed, dead or too large."""
+        if packed is None or _is_malformed(packed):
             return None
         shard, key, entry, transit_ms = self._shard, row.name, unpack(packed), self._now - self._read_at
         entry.version, entry.origin = shard.version_above(row.stamp), 0

@@ -28,6 +28,7 @@ from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, Regi
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
+from tests.simulation.workload import transaction
 from tests.unit.node.cluster import Cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -113,6 +114,15 @@ async def test_each_mode_lets_its_own_changes_travel() -> None:
     assert await world.values("i:loaded") == [b"eu", b"us"]
     here, there = [(await each.read("n1", "c:written")).ttl_ms for each in world.clusters.values()]
     assert here - 200 < there <= here
+
+
+async def test_a_malformed_collection_only_removes_the_older_entry() -> None:
+    world = await World().start()
+    await world.do("eu", Set("c:1", b"old"), transaction("RPUSH c:2 x"))
+    await world.quiet()
+    await world.do("eu", Set("c:1", bytes(20), collection=True))
+    await world.quiet()
+    assert [len(world.clusters["us"].holders(key)) for key in ("c:1", "c:2")] == [0, 2]
 
 
 async def test_in_a_cut_removals_beat_writes_and_writes_beat_loads() -> None:
