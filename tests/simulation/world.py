@@ -70,7 +70,7 @@ def copy_of(operation: Operation) -> Operation:
     if not isinstance(operation, Write) or not operation.request_id:
         return operation
     fields = fields_of(operation)
-    later = ("request_id", "retry_window_ms", "timeout_ms", "first_sent_at", "is_pop")
+    later = ("request_id", "retry_window_ms", "timeout_ms", "first_sent_at", "is_pop", "is_increment")
     derived = ("key", "keys", "steps") if "keys" in fields else ()
     attributes = {name: fields.pop(name) for name in (*later, *derived) if name in fields}
     copy = type(operation)(**fields)
