@@ -119,6 +119,7 @@ nav:
       - gRPC:
           - Overview: reference/grpc-api.md
           - reference/client-protocol.md
+          - reference/export.md
           - reference/proto/cache.md
           - reference/proto/collections.md
           - reference/proto/topics.md

@@ -21,6 +21,7 @@ DEFAULT_POP_BYTES: Final = 4 * 1024 * 1024 - POP_HEADROOM_BYTES
 """Default `max_bytes` of a pop: gRPC's default receive limit, less room for the rest of a batch."""
 MAX_COLLECTION_ELEMENTS: Final = 100_000
 """Maximum number of members, fields or elements of a collection. Some operations look at each of them."""
+MAX_EXPORT_PARTITIONS: Final = 4_096
 MAX_TTL_SECONDS: Final = 315_360_000.0
 """Maximum time to live: ten years."""
 MAX_ATTEMPT_SECONDS: Final = 10.0

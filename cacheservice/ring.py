@@ -166,6 +166,15 @@ class Ring:
             by_token[start] = found or self._walk(start, count)
         return {owners for owners in by_token if owners}
 
+    def arc_at(self, position: int, count: int) -> tuple[tuple[str, ...], int]:
+        """Returns the owners of the keys at a position, and the next token; 2**64 after the last one."""
+        if not self._tokens:
+            return (), 1 << 64
+        by_token = (self._tables.get(count) or self._table(count)).by_token
+        start = self._start(position)
+        owners = by_token[start] = by_token[start] or self._walk(start, count)
+        return owners, self._tokens[start] if self._tokens[start] > position else 1 << 64
+
     def _table(self, count: int) -> _Table:
         table = self._tables[count] = _Table(len(self._tokens))
         return table
@@ -242,6 +251,11 @@ def shared_ring(members: tuple[RingMember, ...]) -> Ring:
 def position_of(key: str) -> int:
     """Returns the position of the key in every ring, from 0 to 2**64 - 1."""
     return xxh3_64_intdigest(_hashed_part(key))
+
+
+def position_bytes(key: str) -> bytes:
+    """Returns `position_of` as 8 bytes, the most significant first."""
+    return xxh3_64_digest(_hashed_part(key))
 
 
 def slot_of(key: str) -> int:

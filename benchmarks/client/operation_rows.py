@@ -40,6 +40,7 @@ _GCRA_SHA = sha1(GCRA.encode()).hexdigest()
 WITHOUT_ROW = {
     "calls no node": "close typed with_codec node_addresses hash list sorted_set unsorted_set lock.check",
     "works on all keys of all nodes": "flush_all invalidate_prefix invalidate_tag scan scan_page",
+    "has a benchmark of its own": "export export_page",
     "works on a topic": "publish subscribe",
     "only runs other methods": "call acall",
     "is part of the row `lock`": "lock.acquire lock.release",

@@ -36,6 +36,7 @@ from cacheservice.client.collections.loading import CollectionBackend
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, OUTCOMES, Commands, ReadPreference, parts
+from cacheservice.client.export import ALL_KEYS, Export, Partition, export_request
 from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import CachingOptions, consume_exception
@@ -535,6 +536,29 @@ class Client(Commands[Value]):
         their entries may be missing; the scan's `unreachable` names those nodes.
         """
         return Scan(self.scan_page, prefix, values, self._values)
+
+    def export(
+        self,
+        prefix: str = "",
+        columns: Iterable[str] = ("key", "value"),
+        *,
+        partition: Partition = ALL_KEYS,
+        kinds: Iterable[str] = (),
+        partial: bool = False,
+    ) -> Export:
+        """Iterates over the fresh entries whose key starts with `prefix`, in batches of columns.
+
+            async for batch in cache.export("user:", ["key", "size"]):
+                print(sum(batch.to_list("size")))
+
+        The columns are key, value, kind, size, ttl_ms, age_ms, version, tags, members, elements and scores.
+        Values are not decoded. `kinds` selects among value, hash, list, set and sorted_set.
+
+        An entry that exists during the whole export comes exactly once, even if nodes fail or join. A batch
+        may take 10 seconds more than `timeout`. Raises Unavailable if entries are lost or have no primary;
+        with `partial`, they are left out and the export's `is_complete` becomes False.
+        """
+        return Export(self.export_page, export_request(prefix, columns, partition, kinds, partial=partial))
 
     # Collections
 

@@ -53,7 +53,7 @@ from cacheservice.client.values.results import (
     SetResult,
 )
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Unavailable
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -79,6 +79,8 @@ _MISSING = object()
 _NO_COPIES = nullcontext()
 MAX_KEYS_IN_FLIGHT = 20_000
 """Maximum number of keys of one call that are in flight at a time."""
+EXPORT_SECONDS = 10.0
+"""Time in addition to the timeout for which a page of an export waits for a failover or a busy node."""
 
 Item = TypeVar("Item")
 ErrorsByKey = dict[str, CacheServiceError]
@@ -595,6 +597,25 @@ class Commands(ABC, Generic[Value]):
             return await self._call(
                 lambda node, timeout: node.cache.Scan(request, timeout=timeout), idempotent=True
             )
+
+    async def export_page(self, request: pb.ExportRequest, node_id: str = "") -> pb.ExportResponse:
+        """Requests one page of an export, preferably from that node; `export` calls this repeatedly."""
+        deadline = self.nodes.time() + EXPORT_SECONDS
+        with self._telemetry.span("export"):
+            while True:
+                placement = self.placement
+                try:
+                    return await self._call(
+                        lambda node, timeout: node.cache.Export(request, timeout=timeout),
+                        idempotent=True,
+                        first=placement.address_of(node_id) if placement else None,
+                        extra_seconds=max(0, deadline - self.nodes.time()),
+                    )
+                except Overloaded as error:
+                    pause = max(0.05, float(error.metadata.get("retry_after_ms", 0)) / 1_000)
+                    if self.nodes.time() + pause > deadline:
+                        raise
+                await self.nodes.channel_type.sleep(pause)
 
     # Messages
 

@@ -18,6 +18,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import ClusterView, Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.coordinator import Coordinator
+from cacheservice.node.export.exporter import Exporter
 from cacheservice.node.forwarder import Forwarder
 from cacheservice.node.listing import Listing
 from cacheservice.node.operations import Change
@@ -124,6 +125,7 @@ class Node:
             node_id, shard, ownership, transfer, self._is_handoff_paused, self._on_progress
         )
         self.listing = Listing(node_id, shard, self.sweeps, clock, ownership, agreement, self.handoff)
+        self.exporter = Exporter(node_id, shard, clock, ownership, lambda: self.is_restoring)
         self.hot_replicas = HotReplicas(node_id, shard, ownership, transfer)
         self._spare_replicas = SpareReplicas(shard, self.handoff.is_spare)
         self.replica = Replica(
@@ -299,6 +301,7 @@ class Node:
             lambda key: (is_unbroken and ownership.is_holder(key)) or ownership.has_missed_no_write(key),
         )
         self.listing.term_ended(before)
+        self.exporter.term_began()
         if self.node_id in before.members and not is_unbroken:
             self.events.missed_writes()
         self.hinted_handoff.term_began()

@@ -40,6 +40,7 @@ from cacheservice.server.control.admin import AdminServicer, Drained
 from cacheservice.server.control.cluster import ClusterServicer
 from cacheservice.server.control.peer import PeerServicer
 from cacheservice.server.control.region import RegionServicer
+from cacheservice.server.export import ClusterExport
 from cacheservice.server.founding import reason_to_wait
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
@@ -398,6 +399,7 @@ class NodeServer:
         settings, node, clock = self._settings, self._node, self._clock
         admission, slow_calls = self._admission, self._telemetry.slow_calls
         cluster_scan = ClusterScan(settings.node_id, node, self._transport, settings.max_message_bytes, clock)
+        exports = ClusterExport(node, self._transport.export, settings.max_message_bytes)
         self._watches = Watches(
             settings.node_id,
             node.events,
@@ -408,7 +410,7 @@ class NodeServer:
         self._pubsub = PubSub(node, self._transport.topics, clock, settings, admission)
         timeout_ms = round(settings.default_timeout_seconds * 1_000)
         gateway = self._gateway = Gateway(
-            node, self._access, admission, cluster_scan, self._watches, self._pubsub, timeout_ms
+            node, self._access, admission, cluster_scan, exports, self._watches, self._pubsub, timeout_ms
         )
         exchange = Exchange(gateway, self._bounds, self._telemetry.timed, slow_calls.of_client)
         self._cluster = ClusterServicer(node, self._gossip, settings, admission)
@@ -433,6 +435,7 @@ class NodeServer:
             self._bounds,
             gateway,
             cluster_scan,
+            exports,
             self._pubsub.handle_peer_request,
             self._access,
             self._buffers.of_peers,

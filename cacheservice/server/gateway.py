@@ -41,11 +41,20 @@ from cacheservice.node.tasks import resolve
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import MAX_CACHED, Access, Caller
 from cacheservice.server.codecs import decode
+from cacheservice.server.codecs import export as export_codec
 from cacheservice.server.codecs import topics as topic_codec
+from cacheservice.server.export import ClusterExport
 from cacheservice.server.pubsub import PubSub, TopicListener
 from cacheservice.server.scan import ClusterScan
 from cacheservice.server.watch import Watches
-from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse, WatchRequest, WatchResponse
+from cacheservice.v1.cache_pb2 import (
+    ExportRequest,
+    ExportResponse,
+    ScanRequest,
+    ScanResponse,
+    WatchRequest,
+    WatchResponse,
+)
 from cacheservice.v1.topics_pb2 import SubscribeRequest, SubscribeResponse
 
 __all__ = [
@@ -98,6 +107,7 @@ class Gateway:
         access: Access,
         admission: Admission,
         scans: ClusterScan,
+        exports: ClusterExport,
         watches: Watches,
         pubsub: PubSub,
         default_timeout_ms: int,
@@ -110,6 +120,7 @@ class Gateway:
         self._has_rules: bool = access.is_limited
         self._admission = admission
         self._scans = scans
+        self._exports = exports
         self._watches = watches
         self._pubsub = pubsub
         self.default_timeout_ms = default_timeout_ms
@@ -266,6 +277,17 @@ class Gateway:
         page: MaybeDeferred[ScanResponse] = self._in_flight(caller, self._coordinator.spawn(listing))
         return then(page, partial(self._finish_scan, caller))
 
+    def export(
+        self, caller: Caller, request: ExportRequest, timeout_ms: int | None
+    ) -> MaybeDeferred[ExportResponse]:
+        """Returns one page of an export. Raises PermissionDenied."""
+        export_codec.check(request)
+        timeout = self._admit(caller, timeout_ms)
+        self._access.require(caller, "read", request.prefix)
+        reading = self._exports.page(request, timeout)
+        page: MaybeDeferred[ExportResponse] = self._in_flight(caller, self._coordinator.spawn(reading))
+        return then(page, partial(self._finish_export, caller))
+
     def invalidate(
         self, caller: Caller, kind: FenceKind, patterns: list[str], timeout_ms: int | None
     ) -> MaybeDeferred[InvalidationResult]:
@@ -376,6 +398,10 @@ class Gateway:
         if not self.may_read(caller, ""):  # See _hide_compressed_sizes.
             for entry in page.entries:
                 entry.held_bytes = entry.value_bytes
+        return page
+
+    def _finish_export(self, caller: Caller, page: ExportResponse) -> ExportResponse:
+        self._access.charge(caller, page.rows)
         return page
 
     def _send_event(

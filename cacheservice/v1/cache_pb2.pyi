@@ -2594,3 +2594,134 @@ class ScanResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScanResponse: _TypeAlias = ScanResponse  # noqa: Y015
+
+@_typing.final
+class ExportRequest(_message.Message):
+    """A page to export. All fields but page_token must be the same for all pages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    PARTITION_COUNT_FIELD_NUMBER: _builtins.int
+    ALLOW_PARTIAL_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
+    """Only keys that start with this; empty means all."""
+    partition: _builtins.int
+    """Which partition to read, from 0 to partition_count - 1."""
+    partition_count: _builtins.int
+    """Into how many equal ranges the keys' hashes are divided, 1 to 4,096; 0 means 1."""
+    allow_partial: _builtins.bool
+    """True: leave out entries that have no primary or were lost, and set `incomplete`, instead of failing."""
+    page_token: _builtins.bytes
+    """next_page_token of the page before; empty for the first."""
+    @_builtins.property
+    def columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Distinct names of the columns to send; see ExportColumn. With none, entries are only counted."""
+
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only entries of these kinds: value, hash, list, set, sorted_set. Empty means all."""
+
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.str = ...,
+        columns: _abc.Iterable[_builtins.str] | None = ...,
+        kinds: _abc.Iterable[_builtins.str] | None = ...,
+        partition: _builtins.int = ...,
+        partition_count: _builtins.int = ...,
+        allow_partial: _builtins.bool = ...,
+        page_token: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_partial", b"allow_partial", "columns", b"columns", "kinds", b"kinds", "page_token", b"page_token", "partition", b"partition", "partition_count", b"partition_count", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportRequest: _TypeAlias = ExportRequest  # noqa: Y015
+
+@_typing.final
+class ExportColumn(_message.Message):
+    """The buffers of an Apache Arrow array without nulls. Numbers are little-endian, and offsets are int32."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    LIST_OFFSETS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name, which determines the type: key, kind (utf8); value (binary; empty for collections); size, ttl_ms (0 for
+    never), age_ms (int64); version (uint64); tags (list of utf8); members (list of binary: hash fields, and members
+    of sets and sorted sets); elements (list of binary: hash values and list elements); scores (list of float64).
+    """
+    data: _builtins.bytes
+    """The numbers or strings, one after the other."""
+    offsets: _builtins.bytes
+    """For strings: where each begins in `data`, and where the last one ends."""
+    list_offsets: _builtins.bytes
+    """For lists: the index of each row's first item, and the number of items."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        data: _builtins.bytes = ...,
+        offsets: _builtins.bytes = ...,
+        list_offsets: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "list_offsets", b"list_offsets", "name", b"name", "offsets", b"offsets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportColumn: _TypeAlias = ExportColumn  # noqa: Y015
+
+@_typing.final
+class ExportResponse(_message.Message):
+    """A page of an export: up to about 1 MiB, or a single larger entry."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROWS_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    NEXT_NODE_ID_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
+    RING_EPOCH_FIELD_NUMBER: _builtins.int
+    rows: _builtins.int
+    """The number of entries. May be 0 before the end."""
+    next_page_token: _builtins.bytes
+    """Token of the next page; empty at the end. It does not expire."""
+    next_node_id: _builtins.str
+    """The node that has the next page. Any other node forwards the request to it."""
+    incomplete: _builtins.bool
+    """Whether entries may have been left out so far; only with allow_partial."""
+    ring_epoch: _builtins.int
+    """The called node's ring epoch."""
+    @_builtins.property
+    def columns(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportColumn]:
+        """The columns, in the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        rows: _builtins.int = ...,
+        columns: _abc.Iterable[Global___ExportColumn] | None = ...,
+        next_page_token: _builtins.bytes = ...,
+        next_node_id: _builtins.str = ...,
+        incomplete: _builtins.bool = ...,
+        ring_epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "incomplete", b"incomplete", "next_node_id", b"next_node_id", "next_page_token", b"next_page_token", "ring_epoch", b"ring_epoch", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportResponse: _TypeAlias = ExportResponse  # noqa: Y015

@@ -115,6 +115,11 @@ class CacheServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.ScanRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ScanResponse.FromString,
                 _registered_method=True)
+        self.Export = channel.unary_unary(
+                '/cacheservice.v1.CacheService/Export',
+                request_serializer=cacheservice_dot_v1_dot_cache__pb2.ExportRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExportResponse.FromString,
+                _registered_method=True)
 
 
 class CacheServiceServicer(object):
@@ -256,6 +261,15 @@ class CacheServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Export(self, request, context):
+        """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
+        the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
+        Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CacheServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -338,6 +352,11 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     servicer.Scan,
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ScanRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_cache__pb2.ScanResponse.SerializeToString,
+            ),
+            'Export': grpc.unary_unary_rpc_method_handler(
+                    servicer.Export,
+                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExportRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.ExportResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -773,6 +792,33 @@ class CacheService(object):
             '/cacheservice.v1.CacheService/Scan',
             cacheservice_dot_v1_dot_cache__pb2.ScanRequest.SerializeToString,
             cacheservice_dot_v1_dot_cache__pb2.ScanResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Export(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cacheservice.v1.CacheService/Export',
+            cacheservice_dot_v1_dot_cache__pb2.ExportRequest.SerializeToString,
+            cacheservice_dot_v1_dot_cache__pb2.ExportResponse.FromString,
             options,
             channel_credentials,
             insecure,

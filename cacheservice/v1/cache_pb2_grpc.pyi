@@ -136,6 +136,11 @@ class CacheServiceStub:
     """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
     the pages are read may or may not appear; all others appear exactly once.
     """
+    Export: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ExportRequest, _cache_pb2.ExportResponse]
+    """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
+    the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
+    Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+    """
 
 @_typing.type_check_only
 class CacheServiceAsyncStub(CacheServiceStub):
@@ -205,6 +210,11 @@ class CacheServiceAsyncStub(CacheServiceStub):
     Scan: _aio.UnaryUnaryMultiCallable[_cache_pb2.ScanRequest, _cache_pb2.ScanResponse]  # type: ignore[assignment]
     """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
     the pages are read may or may not appear; all others appear exactly once.
+    """
+    Export: _aio.UnaryUnaryMultiCallable[_cache_pb2.ExportRequest, _cache_pb2.ExportResponse]  # type: ignore[assignment]
+    """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
+    the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
+    Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
     """
 
 class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -368,6 +378,17 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cache_pb2.ScanResponse, _abc.Awaitable[_cache_pb2.ScanResponse]]:
         """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
         the pages are read may or may not appear; all others appear exactly once.
+        """
+
+    @_abc_1.abstractmethod
+    def Export(
+        self,
+        request: _cache_pb2.ExportRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cache_pb2.ExportResponse, _abc.Awaitable[_cache_pb2.ExportResponse]]:
+        """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
+        the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
+        Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
         """
 
 def add_CacheServiceServicer_to_server(servicer: CacheServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -356,6 +356,7 @@ class Configuration(_message.Message):
     HANDOFF_FIELD_NUMBER: _builtins.int
     IS_MOVING_FIELD_NUMBER: _builtins.int
     IS_LAGGING_FIELD_NUMBER: _builtins.int
+    LOST_IN_FIELD_NUMBER: _builtins.int
     COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
@@ -367,6 +368,8 @@ class Configuration(_message.Message):
     """True while that handoff is in progress."""
     is_lagging: _builtins.bool
     """True while a node is excluded, or waits for its hints."""
+    lost_in: _builtins.int
+    """The latest term in which lost entries were given up, or all nodes had restarted."""
     completions_lost_ms: _builtins.int
     """The highest completions_lost_ms of the members."""
     @_builtins.property
@@ -392,11 +395,12 @@ class Configuration(_message.Message):
         handoff: _builtins.int = ...,
         is_moving: _builtins.bool = ...,
         is_lagging: _builtins.bool = ...,
+        lost_in: _builtins.int = ...,
         completions_lost_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "lost_in", b"lost_in", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ READING_SECONDS = 300
 """Time for which a reading is used. The allowance for drift grows to 60 ms meanwhile."""
 
 _SERVICES = ("CacheService", "CollectionService", "TopicService")
-_HARMLESS_IF_LATE = ("Get", "BatchGet", "Scan", "RenewLeases", "ReleaseLease")
+_HARMLESS_IF_LATE = ("Get", "BatchGet", "Scan", "Export", "RenewLeases", "ReleaseLease")
 
 
 class DeadlineChannel:

@@ -74,6 +74,10 @@ class Placement:
         """Whether a single node holds all keys."""
         return len(self._address) == 1
 
+    def address_of(self, node_id: str) -> str | None:
+        """Returns the address of a member of the ring; None for any other node."""
+        return self._address.get(node_id)
+
     def owners(self, key: str) -> tuple[str, ...]:
         """Addresses of the nodes that hold the key, in the order in which to ask them.
 

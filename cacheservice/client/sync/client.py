@@ -20,6 +20,7 @@ from cacheservice.client.collections.list import ValueList
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, ReadPreference, parts
+from cacheservice.client.export import ALL_KEYS, Partition, SyncExport, export_request
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import ENCLOSING, CachingOptions, enclosing_loads
 from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, load_options
@@ -460,6 +461,21 @@ class SyncClient(Generic[Value]):
             prefix,
             values,
             self._values,
+        )
+
+    def export(
+        self,
+        prefix: str = "",
+        columns: Iterable[str] = ("key", "value"),
+        *,
+        partition: Partition = ALL_KEYS,
+        kinds: Iterable[str] = (),
+        partial: bool = False,
+    ) -> SyncExport:
+        """Iterates over the fresh entries with a key prefix, in batches of columns; see `Client.export`."""
+        return SyncExport(
+            lambda request, node_id: self._command(lambda cache: cache.export_page(request, node_id)),
+            export_request(prefix, columns, partition, kinds, partial=partial),
         )
 
     def sorted_set(self, key: str, member: type[Member] = str) -> SyncSortedSet[Member, Value]:  # type: ignore[assignment]

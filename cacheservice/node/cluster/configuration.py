@@ -101,6 +101,12 @@ class Placement:
                 awaited.update(in_sync or absent.intersection(owners))
         return awaited
 
+    def has_lost_keys(self) -> bool:
+        """Whether all up-to-date copies of some keys are gone."""
+        if self.ranks.keys() <= self.disks.keys():
+            return False
+        return not all(map(self.in_sync, shared_ring(self.ring).owner_lists(self.copies)))
+
     def has_missed(self, other: Placement) -> bool:
         """Whether `other` had a majority after the two placements forked.
 
@@ -140,6 +146,13 @@ class Configuration:
     """Whether a node is excluded, or has returned and waits for its hints."""
     completions_lost_ms: int = 0
     """Completion records that are older than their retention period minus this time may be missing."""
+    lost_in: int = 0
+    """The latest term in which lost entries were given up, or all nodes had restarted; 0 if there is none."""
+
+    @property
+    def history(self) -> tuple[int, int]:
+        """Stays the same as long as the holders that are in sync have all entries of earlier terms."""
+        return self.volatile.forks[0], self.lost_in
 
     @property
     def members(self) -> frozenset[str]:

@@ -78,6 +78,19 @@ class Layout:
             found = self._known[name] = self._compute(placed, wanted, reachable)
         return found
 
+    def arc_at(self, position: int) -> tuple[Holders, int]:
+        """Returns the holders of the keys at a position, and a position up to which they stay the same."""
+        placed, end = self._ring.arc_at(position, self._copies)
+        wanted = reachable = placed
+        if not self._has_one_ring:
+            wanted, target_end = self._target.arc_at(position, self._target_copies)
+            reachable = self._reachable.arc_at(position, self._target_copies)[0]
+            end = min(end, target_end)
+        name = (placed, wanted, reachable)
+        if name not in self._known:
+            self._known[name] = self._compute(placed, wanted, reachable)
+        return self._known[name], end
+
     def _compute(
         self, placed: tuple[str, ...], wanted: tuple[str, ...], reachable: tuple[str, ...]
     ) -> Holders:
@@ -215,6 +228,10 @@ class Ownership:
     def holders(self, key: str) -> Holders:
         layout = self._only_layout or self._layouts.get(self._namespaces.of(key).guarantee)
         return _UNKNOWN if layout is None else layout.holders(key)
+
+    def layout(self, guarantee: Guarantee) -> Layout:
+        """Returns the layout of this term, which must not be 0."""
+        return self._layouts.get(guarantee) or Layout(self.configuration, guarantee)
 
     def primary_of(self, key: str) -> str:
         return self._node_id if self.is_stable and self._member_count == 1 else self.holders(key).primary

@@ -214,6 +214,9 @@ class _Succession:
             replace(volatile, disks={}, rivals=frozenset()) if is_outdated else volatile
         )
         live = {guarantee: self._ranked(guarantee, placed, seats) for guarantee, placed in live.items()}
+        is_restored = self._is_cold and any(
+            self._present[each].restored for each in self._present.keys() - self._running
+        )
         next_ = replace(
             last,
             term=term,
@@ -222,6 +225,7 @@ class _Succession:
             target=target,
             placements=live,
             completions_lost_ms=max(each.completions_lost_ms for each in self._present.values()),
+            lost_in=term if is_restored else last.lost_in,
         )
         if diverged or self._needs_handoff(next_):
             live = {each: replace(placed, ranks_after_hints=placed.ranks) for each, placed in live.items()}
@@ -545,6 +549,8 @@ class _Succession:
         }
         if not next_.is_moving or any(each.progress.handed_off != next_.handoff for each in reports):
             return replace(next_, placements=live, is_lagging=False)
+        if any(placed.has_lost_keys() for placed in live.values()):
+            next_ = replace(next_, lost_in=self._term)
         live = {
             each: placed if placed.awaited(seats) else _placed_by(target, each, placed, seats)
             for each, placed in live.items()

@@ -117,6 +117,7 @@ def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
     return pb.Configuration(
         term=configuration.term,
         completions_lost_ms=configuration.completions_lost_ms,
+        lost_in=configuration.lost_in,
         first_version=configuration.first_version,
         seats={node_id: pb.Seat(**seat._asdict()) for node_id, seat in configuration.seats.items()},
         target=map(_place_to_proto, configuration.target),
@@ -145,6 +146,7 @@ def _configuration(message: pb.Configuration) -> Configuration:
         message.is_moving,
         message.is_lagging,
         completions_lost_ms=message.completions_lost_ms,
+        lost_in=message.lost_in,
     )
 
 

@@ -23,6 +23,7 @@ from cacheservice.server.codecs import configuration, decode, regions, replicati
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import PeerExchange
+from cacheservice.server.export import ClusterExport
 from cacheservice.server.gateway import Gateway
 from cacheservice.server.notifier import Notifier
 from cacheservice.server.peers.gossip import Gossip
@@ -42,6 +43,7 @@ class PeerServicer:
         bounds: decode.Bounds,
         gateway: Gateway,
         cluster_scan: ClusterScan,
+        exports: ClusterExport,
         topics: Callable[[peer_pb2.TopicsRequest], peer_pb2.TopicsResponse],
         access: Access,
         budget: MemoryBudget,
@@ -53,10 +55,12 @@ class PeerServicer:
         self._on_slow = on_slow
         self._access = access
         self._cluster_scan = cluster_scan
+        self._exports = exports
         self._node = node
         self._gossip = gossip
         handlers = {
             "agree": self._agree,
+            "export": self._export,
             "invalidate": self._invalidate,
             "offer": self._offer,
             "regions": self._regions,
@@ -144,3 +148,7 @@ class PeerServicer:
             scan.scan, frozenset(scan.unreachable), scan.term, request.timeout_ms
         )
         return _Response(scan=page)
+
+    async def _export(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        self.requests.check(request.export.header)
+        return _Response(export=await self._exports.local_page(request.export.request))

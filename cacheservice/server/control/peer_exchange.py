@@ -43,7 +43,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
 
-_EXPIRING = frozenset(("forward", "owned", "scan", "topics"))
+_EXPIRING = frozenset(("export", "forward", "owned", "scan", "topics"))
 """Kinds of requests that are of no use to anybody after their timeout."""
 
 _Response = peer_pb2.PeerServiceExchangeResponse
@@ -114,7 +114,7 @@ class PeerExchange:
                     if request.topics.HasField("publish"):
                         _time_left(request, request.timeout_ms)  # Refuses late messages.
                     response = _Response(topics=self._topics(request.topics))
-                case "agree" | "invalidate" | "offer" | "regions" | "scan" as kind:
+                case "agree" | "export" | "invalidate" | "offer" | "regions" | "scan" as kind:
                     deferred = Deferred[_Response](create_task(self._async_handlers[kind](request)))
                     return self._respond(request, deferred, lambda response: response)
                 case _:

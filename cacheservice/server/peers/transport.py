@@ -302,6 +302,20 @@ class GrpcTransport:
         [page] = await self._call(node_id, FORWARDS, request)
         return cast("cache_pb2.ScanResponse", page)
 
+    async def export(
+        self, node_id: str, export: cache_pb2.ExportRequest, timeout_ms: int
+    ) -> cache_pb2.ExportResponse:
+        """Requests a page of an export from the node. Raises PeerUnreachable if it does not respond."""
+
+        def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
+            return peer_pb2.PeerServiceExchangeRequest(
+                export=peer_pb2.ExportNodeRequest(header=self._headers.to(node_id), request=export)
+            )
+
+        request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.export])
+        [page] = await self._call(node_id, FORWARDS, request)
+        return cast("cache_pb2.ExportResponse", page)
+
     def _separate_durable(self, request: PeerRequest, keys: Sequence[str]) -> None:
         """Batches requests that wait for a disk sync separately, so that they do not delay other requests."""
         if request.kind and self._awaits_disk is not None and any(map(self._awaits_disk, keys)):

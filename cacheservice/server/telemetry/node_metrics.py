@@ -124,6 +124,7 @@ class NodeMetrics:
         self._store(series)
         self._loads(series)
         self._messages(series)
+        self._exports(series)
         self._cluster(series)
         self._agreement(series)
         self._disk(series)
@@ -248,6 +249,21 @@ class NodeMetrics:
             "{call}",
             "Slow calls and batches, by the main cause of their delay.",
             by("cacheservice.reason", dict(zip(REASONS, self._slow_calls.counts, strict=True))),
+        )
+
+    def _exports(self, series: Series) -> None:
+        exporter = self._node.exporter
+        series.counter(
+            "cacheservice.export.rows", "{entry}", "Entries that this node exported.", exporter.rows
+        )
+        series.counter(
+            "cacheservice.export.passes",
+            "{pass}",
+            "Passes over this node's keys for exports.",
+            exporter.passes,
+        )
+        series.gauge(
+            "cacheservice.export.index_size", "By", "Memory of the indexes of exports.", exporter.index_bytes
         )
 
     def _store(self, series: Series) -> None:

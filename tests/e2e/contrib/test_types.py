@@ -24,6 +24,7 @@ COLLECTIONS = (SortedSet, Hash, ValueList, UnsortedSet)
 """Those for threads have the same methods."""
 INTERNAL = {
     "scan_page",
+    "export_page",
     "placement",
     "read_through",
     "node_addresses",

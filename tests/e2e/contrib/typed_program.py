@@ -72,6 +72,8 @@ async def with_asyncio() -> None:
         assert_type(await cache.delete_many(["a"]), int)
         assert_type(await cache.invalidate_tag("b"), Invalidated)
         assert_type(await cache.invalidate_prefix("a:"), Invalidated)
+        async for batch in cache.export("a:", ["key"]):
+            assert_type(batch.rows, int)
         async for entry in cache.scan("a:", values=True):
             assert_type(entry.value, bytes | None)
         assert_type(cache.undecodable_values, int)
@@ -209,6 +211,8 @@ def with_threads() -> None:
         assert_type(cache.delete_many(["a"]), int)
         assert_type(cache.invalidate_tag("b"), Invalidated)
         assert_type(cache.invalidate_prefix("a:"), Invalidated)
+        for batch in cache.export("a:", ["key"]):
+            assert_type(batch.rows, int)
         for entry in cache.scan("a:"):
             assert_type(entry.key, str)
         assert_type(cache.publish("prices", b"17"), int)

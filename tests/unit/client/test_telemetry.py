@@ -63,9 +63,11 @@ async def test_every_call_is_a_span(application: Application, cache: Client) -> 
     await cache.invalidate_tag(tag="t")
     await cache.invalidate_prefix("b")
     assert {entry.key async for entry in cache.scan()} == {"a", "c"}
+    assert [batch.rows async for batch in cache.export()] == [2]
     assert application.names() == [
         *("get", "lookup", "get_many", "set", "set_many", "delete", "delete_many"),
         *("get_or_load", "get_or_load_many", "touch", "incr", "invalidate_tag", "invalidate_prefix", "scan"),
+        "export",
     ]
     await cache.write_through("a", b"1", write)
     assert application.names()[-2:] == ["delete", "write_through"]
@@ -73,7 +75,9 @@ async def test_every_call_is_a_span(application: Application, cache: Client) -> 
     await cache.rate_limit("rate", 1, 1)
     await cache.flush_all()
     methods = {name for name, _ in getmembers(Client, iscoroutinefunction) if not name.startswith("_")}
-    assert methods - {*application.names()} == {"close", "scan_page", "warm"}, "a new method needs a span"
+    assert methods - {*application.names()} == {"close", "export_page", "scan_page", "warm"}, (
+        "a new method needs a span"
+    )
     sizes = {span.name: attributes(span).get("cacheservice.keys") for span in application.spans()}
     assert {name: size for name, size in sizes.items() if size is not None} == {
         "get_many": 2,

@@ -71,6 +71,8 @@ async def test_more_fits_into_memory_and_into_that_of_the_next_process(tmp_path:
         [entry] = [entry async for entry in client.scan("order:0")]
         assert 0 < entry.held_size < entry.size / 2
         assert entry.size == len(VALUES["order:0"])
+        [batch] = [batch async for batch in client.export("order:0", ["value", "size"])]
+        assert (batch.to_list("value"), batch.to_list("size")) == ([VALUES["order:0"]], [entry.size])
         found = await client.lookup("order:0")
         assert (found.size, found.held_size) == (entry.size, entry.held_size)
         for name in ("scan", "get"):

@@ -54,6 +54,8 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/InvalidateTag", {"tags": ["product:1", "user:1"]}, OPERATORS),
     ("CacheService/Scan", {"prefix": "product:"}, KNOWN),
     ("CacheService/Scan", {}, OPERATORS),
+    ("CacheService/Export", {"prefix": "product:"}, KNOWN),
+    ("CacheService/Export", {}, OPERATORS),
     ("CollectionService/SortedSetAdd", {"key": "cart:z", "members": [{"member": "a"}]}, SHOP),
     ("CollectionService/SortedSetIncrement", {"key": "cart:z", "member": "a", "delta": 1}, SHOP),
     ("CollectionService/SortedSetRemove", {"key": "cart:z", "members": {"names": ["a"]}}, SHOP),

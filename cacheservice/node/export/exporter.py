@@ -1,0 +1,224 @@
+"""A node's part of an export.
+
+All progress is in the caller's cursor: the ranges of sort keys that are still unread. The primary of the
+first range reads its own parts of these, and removes them from the cursor. So no key comes twice, whichever
+node continues. Indexes are only caches, which any node rebuilds from the cursor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from cacheservice.clock import Clock
+from cacheservice.errors import NoOwnerReachable, NotReady, Overloaded
+from cacheservice.node.cluster.ownership import Holders, Ownership
+from cacheservice.node.export.columns import PageWriter
+from cacheservice.node.export.index import KeyIndex, bound_at, point_of
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.shard import Shard
+
+INDEX_BYTES = 16 << 20
+"""Memory for all indexes. An export whose keys do not fit takes several passes over the store."""
+MAX_EXPORTS = 32
+MAX_RANGES = 1_024
+"""Maximum number of ranges in a cursor."""
+PAGE_MS = 50
+"""Time after which a page is returned even if it is empty, so that exports take turns."""
+SLICE_KEYS = 512
+"""Number of keys after which other tasks run."""
+IDLE_MS = 2_000
+"""Time without a request after which an index gives way to a new export."""
+EXPIRY_SECONDS = 30
+"""Time without a request after which an index is dropped."""
+_STEP_KEYS = 8
+"""Fixed cost of a step, in keys."""
+
+
+@dataclass(slots=True)
+class Cursor:
+    """The state of an export between two pages."""
+
+    export_id: bytes
+    prefix: str
+    allows_partial: bool
+    history: tuple[int, int]
+    """`Configuration.history` at the export's start."""
+    unread: deque[tuple[bytes, bytes]]
+    """Ascending, disjoint ranges of sort keys, each from its start to before its end."""
+    is_incomplete: bool = False
+
+
+class _Cached(NamedTuple):
+    keys: KeyIndex
+    used_at: int
+    expiry: asyncio.TimerHandle
+
+
+class Exporter:
+    """Fills pages with the entries whose primary this node is, one page at a time."""
+
+    def __init__(
+        self, node_id: str, shard: Shard, clock: Clock, ownership: Ownership, is_restoring: Callable[[], bool]
+    ) -> None:
+        self.rows = 0
+        """Number of entries exported so far."""
+        self.passes = 0
+        """Number of passes over the store's keys so far."""
+        self._node_id = node_id
+        self._shard = shard
+        self._clock = clock
+        self._ownership = ownership
+        self._is_restoring = is_restoring
+        self._turn = asyncio.Lock()
+        self._indexes: dict[tuple[bytes, str], _Cached] = {}
+        """By export id and prefix, the least recently used first."""
+
+    @property
+    def index_bytes(self) -> int:
+        return sum(cached.keys.size for cached in self._indexes.values())
+
+    def term_began(self) -> None:
+        """Drops the indexes, which lack the keys that this node has taken over."""
+        for name in list(self._indexes):
+            self._drop(name)
+
+    def ranges_of(self, prefix: str, partition: int, partitions: int) -> deque[tuple[bytes, bytes]]:
+        """Returns a partition's range for each guarantee, since their primaries can differ."""
+        namespaces = self._shard.namespaces
+        used = {namespaces.of(prefix).guarantee} if ":" in prefix else set(namespaces.guarantees)
+        if Guarantee.STRICT not in self._ownership.configuration.placements:
+            used.discard(Guarantee.STRICT)  # No such key has been accepted yet.
+        start, end = (partition << 64) // partitions, (partition + 1 << 64) // partitions
+        return deque((bound_at((each << 64) + start), bound_at((each << 64) + end)) for each in sorted(used))
+
+    def next_node(self, cursor: Cursor) -> str:
+        """Returns the node that must fill the next page: this one if the range has no primary."""
+        primary = self._arc_at(point_of(cursor.unread[0][0]))[0].primary if cursor.unread else ""
+        return primary or self._node_id
+
+    async def fill(self, cursor: Cursor, page: PageWriter) -> None:
+        """Adds entries to the page, and advances the cursor. After an error, both must be discarded.
+
+        Raises NoOwnerReachable if entries are lost, Overloaded if there are too many exports, and NotReady
+        if a later attempt or another node may succeed.
+        """
+        async with self._turn:
+            ownership, work = self._ownership, 0
+            term = ownership.term
+            if not ownership.is_serving() or self.next_node(cursor) != self._node_id:
+                raise NotReady(f"{self._node_id} is not the primary of the export's next range; retry")
+            if cursor.history != ownership.configuration.history:
+                _miss(cursor, _lost())
+            if self._is_restoring():
+                _miss(cursor, NotReady(f"{self._node_id} is still restoring its snapshot; retry later"))
+            for keys in self._steps(cursor, page):
+                work += keys + _STEP_KEYS
+                if work >= SLICE_KEYS:
+                    work = 0
+                    await asyncio.sleep(0)
+                    if ownership.term != term or not ownership.is_serving():
+                        raise NotReady("the cluster changed while a page was exported; retry")
+            self.rows += page.rows
+
+    def _steps(self, cursor: Cursor, page: PageWriter) -> Iterator[int]:
+        """Goes through the unread ranges, and yields the number of keys that each step has handled."""
+        unread, deadline = cursor.unread, self._clock.now_ms() + PAGE_MS
+        foreign: list[tuple[bytes, bytes]] = []
+        index: KeyIndex | None = None
+        while unread and not page.is_full and self._clock.now_ms() < deadline:
+            start, end = unread[0]
+            holders, arc_end = self._arc_at(point_of(start))
+            reached = min(end, bound_at(arc_end))
+            keys: list[str] = []
+            if not holders.primary:
+                _miss(cursor, NotReady(f"a range of keys cannot be exported: {holders.refusal}"))
+            elif not holders.in_sync:
+                _miss(cursor, _lost())
+            elif holders.primary != self._node_id:
+                if len(foreign) + len(unread) >= MAX_RANGES and reached < end:
+                    break
+                foreign.append((foreign.pop()[0] if foreign and foreign[-1][1] == start else start, reached))
+            else:
+                if index is None or start >= index.end:
+                    index = self._index_for(cursor)
+                if not index.is_built:
+                    self._build_step(index)
+                    yield SLICE_KEYS
+                    continue
+                keys, reached = index.keys_from(start, reached)
+                reached = page.add(keys, start, reached, self._clock.now_ms(), self._clock.wall_ms())
+            unread.popleft()
+            if reached < end:
+                unread.appendleft((reached, end))
+            yield len(keys)
+        if not unread:
+            self._drop((cursor.export_id, cursor.prefix))
+        unread.extendleft(reversed(foreign))
+
+    def _index_for(self, cursor: Cursor) -> KeyIndex:
+        """Returns an index that covers the start of the first unread range."""
+        name, start, now = (cursor.export_id, cursor.prefix), cursor.unread[0][0], self._clock.now_ms()
+        index = self._drop(name)
+        if index is None or not index.start <= start < index.end:
+            if len(self._indexes) >= MAX_EXPORTS and not self._drop_idle():
+                raise Overloaded(
+                    f"{self._node_id} serves {MAX_EXPORTS} exports already", retry_after_ms="500"
+                )
+            prefix, end, namespaces = cursor.prefix, cursor.unread[-1][1], self._shard.namespaces
+            index = KeyIndex(prefix, start, end, self._segments(prefix), namespaces, self._is_foreign)
+            self.passes += 1
+        expiry = asyncio.get_running_loop().call_later(EXPIRY_SECONDS, self._drop, name)
+        self._indexes[name] = _Cached(index, now, expiry)
+        return index
+
+    def _segments(self, prefix: str) -> Iterator[list[str]]:
+        store = self._shard.store
+        for name in [store.part_of(prefix)] if ":" in prefix else store.parts:
+            yield from store.parts[name].keys_by_segment()
+
+    def _build_step(self, index: KeyIndex) -> None:
+        index.build_step()
+        while self.index_bytes > INDEX_BYTES:
+            max((cached.keys for cached in self._indexes.values()), key=lambda each: each.size).shrink()
+
+    def _drop_idle(self) -> bool:
+        name, oldest = next(iter(self._indexes.items()))
+        return self._clock.now_ms() - oldest.used_at >= IDLE_MS and self._drop(name) is not None
+
+    def _drop(self, name: tuple[bytes, str]) -> KeyIndex | None:
+        cached = self._indexes.pop(name, None)
+        if cached is None:
+            return None
+        cached.expiry.cancel()
+        return cached.keys
+
+    def _arc_at(self, point: int) -> tuple[Holders, int]:
+        """Returns the holders at a point, and the point up to which they stay the same."""
+        guarantee, position = divmod(point, 1 << 64)
+        holders, end = self._ownership.layout(Guarantee(guarantee)).arc_at(position)
+        return holders, (guarantee << 64) + end
+
+    def _is_foreign(self, start: int, end: int) -> bool:
+        while start < end:
+            holders, start = self._arc_at(start)
+            if holders.primary == self._node_id:
+                return False
+        return True
+
+
+def _miss(cursor: Cursor, error: Exception) -> None:
+    """Records that entries may be missing, or raises the error if the caller needs them all."""
+    if not cursor.allows_partial:
+        raise error
+    cursor.is_incomplete = True
+
+
+def _lost() -> NoOwnerReachable:
+    return NoOwnerReachable(
+        "the export is incomplete: all nodes that held some of the entries were lost; start it again once "
+        "the cluster has settled, or allow partial results"
+    )

@@ -1,0 +1,84 @@
+"""Converts the requests, page tokens and pages of exports. Decoders raise InvalidArgument."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+from google.protobuf.message import DecodeError
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_EXPORT_PARTITIONS
+from cacheservice.node.export.columns import COLUMNS, KINDS, PageWriter
+from cacheservice.node.export.exporter import MAX_RANGES, Cursor
+from cacheservice.node.export.index import POINT_BYTES, bound_at
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.server.codecs import decode
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.peer_pb2 import ExportCursor
+
+ID_BYTES = 16
+_MAX_TOKEN_BYTES = 256 * 1024
+_END = bound_at(len(Guarantee) << 64)
+
+
+def check(request: pb.ExportRequest) -> None:
+    """Checks all fields but the page token."""
+    if request.prefix:
+        decode.key_(request.prefix, "prefix")
+    _check_names("columns", request.columns, COLUMNS)
+    _check_names("kinds", request.kinds, KINDS)
+    count = request.partition_count or 1
+    if count > MAX_EXPORT_PARTITIONS:
+        raise InvalidArgument.of("partition_count", f"at most {MAX_EXPORT_PARTITIONS}", str(count))
+    if request.partition >= count:
+        raise InvalidArgument.of("partition", f"below partition_count ({count})", str(request.partition))
+
+
+def _check_names(field: str, names: Sequence[str], known: Sequence[str]) -> None:
+    for place, name in enumerate(names):
+        if name not in known or name in names[:place]:
+            raise InvalidArgument.of(field, f"distinct names out of {', '.join(known)}", repr(name[:64]))
+
+
+def cursor_of(request: pb.ExportRequest) -> Cursor:
+    data = request.page_token
+    try:
+        token = ExportCursor.FromString(data if len(data) <= _MAX_TOKEN_BYTES else b"")
+    except DecodeError:
+        token = ExportCursor()
+    bounds = token.bounds[: 2 * MAX_RANGES + 1]
+    if (
+        len(token.export_id) != ID_BYTES
+        or len(bounds) % 2
+        or bounds != sorted(bounds)
+        or any(len(bound) < POINT_BYTES or bound > _END for bound in bounds)
+    ):
+        raise InvalidArgument.of("page_token", "empty or a next_page_token", repr(data[:32]))
+    unread = deque((start, end) for start, end in zip(bounds[::2], bounds[1::2], strict=True) if start < end)
+    history = token.founded, token.lost_in
+    return Cursor(token.export_id, request.prefix, request.allow_partial, history, unread, token.incomplete)
+
+
+def token_of(cursor: Cursor) -> bytes:
+    return ExportCursor(
+        export_id=cursor.export_id,
+        founded=cursor.history[0],
+        lost_in=cursor.history[1],
+        bounds=[bound for unread in cursor.unread for bound in unread],
+        incomplete=cursor.is_incomplete,
+    ).SerializeToString()
+
+
+def page(writer: PageWriter, cursor: Cursor, next_node_id: str) -> pb.ExportResponse:
+    response = pb.ExportResponse(rows=writer.rows, incomplete=cursor.is_incomplete)
+    if cursor.unread:
+        response.next_page_token, response.next_node_id = token_of(cursor), next_node_id
+    for column in writer.columns:
+        response.columns.add(
+            name=column.name,
+            data=column.data.getvalue(),
+            offsets=column.offsets.getvalue(),
+            list_offsets=column.list_offsets.getvalue(),
+        )
+    return response
