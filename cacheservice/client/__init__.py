@@ -7,6 +7,7 @@ from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import ValueList
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
+from cacheservice.client.export import Export, Partition, SyncExport
 from cacheservice.client.loading.load import recently_changed
 from cacheservice.client.locks import Lock
 from cacheservice.client.near_cache.store import NearCache
@@ -33,6 +34,7 @@ __all__ = [
     "Codec",
     "CollectionWrite",
     "EntryInfo",
+    "Export",
     "Hash",
     "Incremented",
     "Invalidated",
@@ -43,6 +45,7 @@ __all__ = [
     "MsgspecCodec",
     "NearCache",
     "Outcome",
+    "Partition",
     "PickleCodec",
     "Popped",
     "PydanticCodec",
@@ -52,6 +55,7 @@ __all__ = [
     "SortedSet",
     "Subscription",
     "SyncClient",
+    "SyncExport",
     "SyncHash",
     "SyncLock",
     "SyncScan",

@@ -33,6 +33,8 @@ _PYTHON_PAGES = {
         "Collections, codecs and results",
         [
             *(f"client.{name}" for name in client.__all__ if not name.startswith(("Sync", "Client"))),
+            "client.export.Batch",
+            "client.export.Column",
             "client.loading.decorator.Cached",
             "client.loading.write_behind.WriteBehind",
         ],

@@ -5237,6 +5237,272 @@ func (x *ScanResponse) GetRingEpoch() uint64 {
 	return 0
 }
 
+// A page to export. All fields but page_token must be the same for all pages.
+type ExportRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only keys that start with this; empty means all.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Distinct names of the columns to send; see ExportColumn. With none, entries are only counted.
+	Columns []string `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
+	// Only entries of these kinds: value, hash, list, set, sorted_set. Empty means all.
+	Kinds []string `protobuf:"bytes,3,rep,name=kinds,proto3" json:"kinds,omitempty"`
+	// Which partition to read, from 0 to partition_count - 1.
+	Partition uint32 `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"`
+	// Into how many equal ranges the keys' hashes are divided, 1 to 4,096; 0 means 1.
+	PartitionCount uint32 `protobuf:"varint,5,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
+	// True: leave out entries that have no primary or were lost, and set `incomplete`, instead of failing.
+	AllowPartial bool `protobuf:"varint,6,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
+	// next_page_token of the page before; empty for the first.
+	PageToken     []byte `protobuf:"bytes,7,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportRequest) Reset() {
+	*x = ExportRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportRequest) ProtoMessage() {}
+
+func (x *ExportRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
+func (*ExportRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *ExportRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *ExportRequest) GetColumns() []string {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *ExportRequest) GetKinds() []string {
+	if x != nil {
+		return x.Kinds
+	}
+	return nil
+}
+
+func (x *ExportRequest) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *ExportRequest) GetPartitionCount() uint32 {
+	if x != nil {
+		return x.PartitionCount
+	}
+	return 0
+}
+
+func (x *ExportRequest) GetAllowPartial() bool {
+	if x != nil {
+		return x.AllowPartial
+	}
+	return false
+}
+
+func (x *ExportRequest) GetPageToken() []byte {
+	if x != nil {
+		return x.PageToken
+	}
+	return nil
+}
+
+// The buffers of an Apache Arrow array without nulls. Numbers are little-endian, and offsets are int32.
+type ExportColumn struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name, which determines the type: key, kind (utf8); value (binary; empty for collections); size, ttl_ms (0 for
+	// never), age_ms (int64); version (uint64); tags (list of utf8); members (list of binary: hash fields, and members
+	// of sets and sorted sets); elements (list of binary: hash values and list elements); scores (list of float64).
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The numbers or strings, one after the other.
+	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	// For strings: where each begins in `data`, and where the last one ends.
+	Offsets []byte `protobuf:"bytes,3,opt,name=offsets,proto3" json:"offsets,omitempty"`
+	// For lists: the index of each row's first item, and the number of items.
+	ListOffsets   []byte `protobuf:"bytes,4,opt,name=list_offsets,json=listOffsets,proto3" json:"list_offsets,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportColumn) Reset() {
+	*x = ExportColumn{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportColumn) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportColumn) ProtoMessage() {}
+
+func (x *ExportColumn) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
+func (*ExportColumn) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *ExportColumn) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ExportColumn) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *ExportColumn) GetOffsets() []byte {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
+func (x *ExportColumn) GetListOffsets() []byte {
+	if x != nil {
+		return x.ListOffsets
+	}
+	return nil
+}
+
+// A page of an export: up to about 1 MiB, or a single larger entry.
+type ExportResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of entries. May be 0 before the end.
+	Rows uint32 `protobuf:"varint,1,opt,name=rows,proto3" json:"rows,omitempty"`
+	// The columns, in the order of the request.
+	Columns []*ExportColumn `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
+	// Token of the next page; empty at the end. It does not expire.
+	NextPageToken []byte `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The node that has the next page. Any other node forwards the request to it.
+	NextNodeId string `protobuf:"bytes,4,opt,name=next_node_id,json=nextNodeId,proto3" json:"next_node_id,omitempty"`
+	// Whether entries may have been left out so far; only with allow_partial.
+	Incomplete bool `protobuf:"varint,5,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	// The called node's ring epoch.
+	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportResponse) Reset() {
+	*x = ExportResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportResponse) ProtoMessage() {}
+
+func (x *ExportResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
+func (*ExportResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *ExportResponse) GetRows() uint32 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
+func (x *ExportResponse) GetColumns() []*ExportColumn {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *ExportResponse) GetNextPageToken() []byte {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return nil
+}
+
+func (x *ExportResponse) GetNextNodeId() string {
+	if x != nil {
+		return x.NextNodeId
+	}
+	return ""
+}
+
+func (x *ExportResponse) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+func (x *ExportResponse) GetRingEpoch() uint64 {
+	if x != nil {
+		return x.RingEpoch
+	}
+	return 0
+}
+
 var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
@@ -5627,6 +5893,31 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12 \n" +
 	"\vunreachable\x18\x03 \x03(\tR\vunreachable\x12\x1d\n" +
 	"\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xe2\x01\n" +
+	"\rExportRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x18\n" +
+	"\acolumns\x18\x02 \x03(\tR\acolumns\x12\x14\n" +
+	"\x05kinds\x18\x03 \x03(\tR\x05kinds\x12\x1c\n" +
+	"\tpartition\x18\x04 \x01(\rR\tpartition\x12'\n" +
+	"\x0fpartition_count\x18\x05 \x01(\rR\x0epartitionCount\x12#\n" +
+	"\rallow_partial\x18\x06 \x01(\bR\fallowPartial\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\a \x01(\fR\tpageToken\"s\n" +
+	"\fExportColumn\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\x12\x18\n" +
+	"\aoffsets\x18\x03 \x01(\fR\aoffsets\x12!\n" +
+	"\flist_offsets\x18\x04 \x01(\fR\vlistOffsets\"\xe6\x01\n" +
+	"\x0eExportResponse\x12\x12\n" +
+	"\x04rows\x18\x01 \x01(\rR\x04rows\x127\n" +
+	"\acolumns\x18\x02 \x03(\v2\x1d.cacheservice.v1.ExportColumnR\acolumns\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\fR\rnextPageToken\x12 \n" +
+	"\fnext_node_id\x18\x04 \x01(\tR\n" +
+	"nextNodeId\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x05 \x01(\bR\n" +
+	"incomplete\x12\x1d\n" +
+	"\n" +
 	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch*i\n" +
 	"\x0eReadPreference\x12\x1f\n" +
 	"\x1bREAD_PREFERENCE_UNSPECIFIED\x10\x00\x12\x19\n" +
@@ -5662,7 +5953,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fTouchOutcome\x12\x1d\n" +
 	"\x19TOUCH_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15TOUCH_OUTCOME_TOUCHED\x10\x01\x12\x1b\n" +
-	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x022\xad\n" +
+	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x022\xf8\n" +
 	"\n" +
 	"\fCacheService\x12@\n" +
 	"\x03Get\x12\x1b.cacheservice.v1.GetRequest\x1a\x1c.cacheservice.v1.GetResponse\x12@\n" +
@@ -5680,7 +5971,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x05Watch\x12\x1d.cacheservice.v1.WatchRequest\x1a\x1e.cacheservice.v1.WatchResponse0\x01\x12^\n" +
 	"\rInvalidateTag\x12%.cacheservice.v1.InvalidateTagRequest\x1a&.cacheservice.v1.InvalidateTagResponse\x12g\n" +
 	"\x10InvalidatePrefix\x12(.cacheservice.v1.InvalidatePrefixRequest\x1a).cacheservice.v1.InvalidatePrefixResponse\x12C\n" +
-	"\x04Scan\x12\x1c.cacheservice.v1.ScanRequest\x1a\x1d.cacheservice.v1.ScanResponseB3\n" +
+	"\x04Scan\x12\x1c.cacheservice.v1.ScanRequest\x1a\x1d.cacheservice.v1.ScanResponse\x12I\n" +
+	"\x06Export\x12\x1e.cacheservice.v1.ExportRequest\x1a\x1f.cacheservice.v1.ExportResponseB3\n" +
 	"\x0fcacheservice.v1P\x01Z\x1ecacheservice/v1;cacheservicev1b\x06proto3"
 
 var (
@@ -5696,7 +5988,7 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
+var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(ReadPreference)(0),              // 0: cacheservice.v1.ReadPreference
 	(GetOutcome)(0),                  // 1: cacheservice.v1.GetOutcome
@@ -5762,40 +6054,43 @@ var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(*ScanRequest)(nil),              // 61: cacheservice.v1.ScanRequest
 	(*EntryInfo)(nil),                // 62: cacheservice.v1.EntryInfo
 	(*ScanResponse)(nil),             // 63: cacheservice.v1.ScanResponse
-	nil,                              // 64: cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	(*Attempt)(nil),                  // 65: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 66: google.rpc.Status
-	(*CollectionOperation)(nil),      // 67: cacheservice.v1.CollectionOperation
-	(*CollectionResult)(nil),         // 68: cacheservice.v1.CollectionResult
+	(*ExportRequest)(nil),            // 64: cacheservice.v1.ExportRequest
+	(*ExportColumn)(nil),             // 65: cacheservice.v1.ExportColumn
+	(*ExportResponse)(nil),           // 66: cacheservice.v1.ExportResponse
+	nil,                              // 67: cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	(*Attempt)(nil),                  // 68: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 69: google.rpc.Status
+	(*CollectionOperation)(nil),      // 70: cacheservice.v1.CollectionOperation
+	(*CollectionResult)(nil),         // 71: cacheservice.v1.CollectionResult
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	7,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
 	0,  // 1: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	1,  // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
 	8,  // 3: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
-	65, // 4: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	68, // 4: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
 	2,  // 5: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
 	3,  // 6: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
 	4,  // 7: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
 	10, // 8: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
 	15, // 9: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
-	65, // 10: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	68, // 10: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
 	5,  // 11: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	65, // 12: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	68, // 12: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
 	6,  // 13: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	65, // 14: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	65, // 15: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	68, // 14: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	68, // 15: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
 	0,  // 16: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	7,  // 17: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
 	10, // 18: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	66, // 19: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	69, // 19: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
 	27, // 20: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
 	11, // 21: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
 	12, // 22: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	66, // 23: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	69, // 23: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
 	30, // 24: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
 	19, // 25: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	66, // 26: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	69, // 26: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
 	33, // 27: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
 	0,  // 28: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
 	7,  // 29: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
@@ -5807,7 +6102,7 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	22, // 35: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
 	13, // 36: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
 	15, // 37: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
-	67, // 38: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
+	70, // 38: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
 	24, // 39: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
 	39, // 40: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
 	35, // 41: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
@@ -5815,7 +6110,7 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	38, // 43: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
 	40, // 44: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
 	41, // 45: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
-	65, // 46: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	68, // 46: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
 	1,  // 47: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
 	44, // 48: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
 	45, // 49: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
@@ -5827,59 +6122,62 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	21, // 55: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
 	23, // 56: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
 	14, // 57: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
-	68, // 58: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
+	71, // 58: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
 	25, // 59: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
 	48, // 60: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
-	66, // 61: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
+	69, // 61: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
 	42, // 62: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
 	46, // 63: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
 	47, // 64: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
 	49, // 65: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
 	50, // 66: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
-	66, // 67: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	69, // 67: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
 	43, // 68: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
 	53, // 69: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
 	54, // 70: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
 	55, // 71: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	64, // 72: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	67, // 72: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
 	62, // 73: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	9,  // 74: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	11, // 75: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	18, // 76: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	20, // 77: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	22, // 78: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	24, // 79: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	26, // 80: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	29, // 81: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	32, // 82: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	41, // 83: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	13, // 84: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	16, // 85: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	52, // 86: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	57, // 87: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	59, // 88: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	61, // 89: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	10, // 90: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	12, // 91: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	19, // 92: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	21, // 93: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	23, // 94: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	25, // 95: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	28, // 96: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	31, // 97: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	34, // 98: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	51, // 99: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	14, // 100: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	17, // 101: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	56, // 102: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	58, // 103: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	60, // 104: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	63, // 105: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	90, // [90:106] is the sub-list for method output_type
-	74, // [74:90] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	65, // 74: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
+	9,  // 75: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	11, // 76: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	18, // 77: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	20, // 78: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	22, // 79: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	24, // 80: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	26, // 81: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	29, // 82: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	32, // 83: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	41, // 84: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
+	13, // 85: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	16, // 86: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
+	52, // 87: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	57, // 88: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	59, // 89: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	61, // 90: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	64, // 91: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
+	10, // 92: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	12, // 93: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	19, // 94: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	21, // 95: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	23, // 96: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	25, // 97: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	28, // 98: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	31, // 99: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	34, // 100: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	51, // 101: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
+	14, // 102: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	17, // 103: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
+	56, // 104: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	58, // 105: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	60, // 106: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	63, // 107: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	66, // 108: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
+	92, // [92:109] is the sub-list for method output_type
+	75, // [75:92] is the sub-list for method input_type
+	75, // [75:75] is the sub-list for extension type_name
+	75, // [75:75] is the sub-list for extension extendee
+	0,  // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -5961,7 +6259,7 @@ func file_cacheservice_v1_cache_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   58,
+			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

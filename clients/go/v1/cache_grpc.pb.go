@@ -75,6 +75,7 @@ const (
 	CacheService_InvalidateTag_FullMethodName    = "/cacheservice.v1.CacheService/InvalidateTag"
 	CacheService_InvalidatePrefix_FullMethodName = "/cacheservice.v1.CacheService/InvalidatePrefix"
 	CacheService_Scan_FullMethodName             = "/cacheservice.v1.CacheService/Scan"
+	CacheService_Export_FullMethodName           = "/cacheservice.v1.CacheService/Export"
 )
 
 // CacheServiceClient is the client API for CacheService service.
@@ -138,6 +139,10 @@ type CacheServiceClient interface {
 	// Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
 	// the pages are read may or may not appear; all others appear exactly once.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
+	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
+	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
+	// Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+	Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error)
 }
 
 type cacheServiceClient struct {
@@ -320,6 +325,16 @@ func (c *cacheServiceClient) Scan(ctx context.Context, in *ScanRequest, opts ...
 	return out, nil
 }
 
+func (c *cacheServiceClient) Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ExportResponse)
+	err := c.cc.Invoke(ctx, CacheService_Export_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // CacheServiceServer is the server API for CacheService service.
 // All implementations must embed UnimplementedCacheServiceServer
 // for forward compatibility.
@@ -381,6 +396,10 @@ type CacheServiceServer interface {
 	// Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
 	// the pages are read may or may not appear; all others appear exactly once.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
+	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
+	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
+	// Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+	Export(context.Context, *ExportRequest) (*ExportResponse, error)
 	mustEmbedUnimplementedCacheServiceServer()
 }
 
@@ -438,6 +457,9 @@ func (UnimplementedCacheServiceServer) InvalidatePrefix(context.Context, *Invali
 }
 func (UnimplementedCacheServiceServer) Scan(context.Context, *ScanRequest) (*ScanResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Scan not implemented")
+}
+func (UnimplementedCacheServiceServer) Export(context.Context, *ExportRequest) (*ExportResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
 }
 func (UnimplementedCacheServiceServer) mustEmbedUnimplementedCacheServiceServer() {}
 func (UnimplementedCacheServiceServer) testEmbeddedByValue()                      {}
@@ -730,6 +752,24 @@ func _CacheService_Scan_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _CacheService_Export_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ExportRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CacheServiceServer).Export(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: CacheService_Export_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CacheServiceServer).Export(ctx, req.(*ExportRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // CacheService_ServiceDesc is the grpc.ServiceDesc for CacheService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -792,6 +832,10 @@ var CacheService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Scan",
 			Handler:    _CacheService_Scan_Handler,
+		},
+		{
+			MethodName: "Export",
+			Handler:    _CacheService_Export_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

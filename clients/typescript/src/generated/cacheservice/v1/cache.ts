@@ -487,6 +487,32 @@ export interface ScanResponse {
   ringEpoch: bigint;
 }
 
+export interface ExportRequest {
+  prefix: string;
+  columns: string[];
+  kinds: string[];
+  partition: number;
+  partitionCount: number;
+  allowPartial: boolean;
+  pageToken: Buffer;
+}
+
+export interface ExportColumn {
+  name: string;
+  data: Buffer;
+  offsets: Buffer;
+  listOffsets: Buffer;
+}
+
+export interface ExportResponse {
+  rows: number;
+  columns: ExportColumn[];
+  nextPageToken: Buffer;
+  nextNodeId: string;
+  incomplete: boolean;
+  ringEpoch: bigint;
+}
+
 function createBaseLeaseOptions(): LeaseOptions {
   return { waitMs: 0, sparesOrigin: false };
 }
@@ -6402,6 +6428,350 @@ export const ScanResponse: MessageFns<ScanResponse> = {
   },
 };
 
+function createBaseExportRequest(): ExportRequest {
+  return {
+    prefix: "",
+    columns: [],
+    kinds: [],
+    partition: 0,
+    partitionCount: 0,
+    allowPartial: false,
+    pageToken: Buffer.alloc(0),
+  };
+}
+
+export const ExportRequest: MessageFns<ExportRequest> = {
+  encode(message: ExportRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.prefix !== "") {
+      writer.uint32(10).string(message.prefix);
+    }
+    for (const v of message.columns) {
+      writer.uint32(18).string(v!);
+    }
+    for (const v of message.kinds) {
+      writer.uint32(26).string(v!);
+    }
+    if (message.partition !== 0) {
+      writer.uint32(32).uint32(message.partition);
+    }
+    if (message.partitionCount !== 0) {
+      writer.uint32(40).uint32(message.partitionCount);
+    }
+    if (message.allowPartial !== false) {
+      writer.uint32(48).bool(message.allowPartial);
+    }
+    if (message.pageToken.length !== 0) {
+      writer.uint32(58).bytes(message.pageToken);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExportRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExportRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.prefix = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.columns.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.kinds.push(reader.string());
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.partition = reader.uint32();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.partitionCount = reader.uint32();
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.allowPartial = reader.bool();
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.pageToken = Buffer.from(reader.bytes());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExportRequest>): ExportRequest {
+    return ExportRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExportRequest>): ExportRequest {
+    const message = createBaseExportRequest();
+    message.prefix = object.prefix ?? "";
+    message.columns = object.columns?.map((e) => e) || [];
+    message.kinds = object.kinds?.map((e) => e) || [];
+    message.partition = object.partition ?? 0;
+    message.partitionCount = object.partitionCount ?? 0;
+    message.allowPartial = object.allowPartial ?? false;
+    message.pageToken = object.pageToken ?? Buffer.alloc(0);
+    return message;
+  },
+};
+
+function createBaseExportColumn(): ExportColumn {
+  return { name: "", data: Buffer.alloc(0), offsets: Buffer.alloc(0), listOffsets: Buffer.alloc(0) };
+}
+
+export const ExportColumn: MessageFns<ExportColumn> = {
+  encode(message: ExportColumn, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    if (message.data.length !== 0) {
+      writer.uint32(18).bytes(message.data);
+    }
+    if (message.offsets.length !== 0) {
+      writer.uint32(26).bytes(message.offsets);
+    }
+    if (message.listOffsets.length !== 0) {
+      writer.uint32(34).bytes(message.listOffsets);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExportColumn {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExportColumn();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.data = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.offsets = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.listOffsets = Buffer.from(reader.bytes());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExportColumn>): ExportColumn {
+    return ExportColumn.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExportColumn>): ExportColumn {
+    const message = createBaseExportColumn();
+    message.name = object.name ?? "";
+    message.data = object.data ?? Buffer.alloc(0);
+    message.offsets = object.offsets ?? Buffer.alloc(0);
+    message.listOffsets = object.listOffsets ?? Buffer.alloc(0);
+    return message;
+  },
+};
+
+function createBaseExportResponse(): ExportResponse {
+  return { rows: 0, columns: [], nextPageToken: Buffer.alloc(0), nextNodeId: "", incomplete: false, ringEpoch: 0n };
+}
+
+export const ExportResponse: MessageFns<ExportResponse> = {
+  encode(message: ExportResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.rows !== 0) {
+      writer.uint32(8).uint32(message.rows);
+    }
+    for (const v of message.columns) {
+      ExportColumn.encode(v!, writer.uint32(18).fork()).join();
+    }
+    if (message.nextPageToken.length !== 0) {
+      writer.uint32(26).bytes(message.nextPageToken);
+    }
+    if (message.nextNodeId !== "") {
+      writer.uint32(34).string(message.nextNodeId);
+    }
+    if (message.incomplete !== false) {
+      writer.uint32(40).bool(message.incomplete);
+    }
+    if (message.ringEpoch !== 0n) {
+      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
+        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
+      }
+      writer.uint32(121).fixed64(message.ringEpoch);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExportResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExportResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.rows = reader.uint32();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.columns.push(ExportColumn.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.nextPageToken = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.nextNodeId = reader.string();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.incomplete = reader.bool();
+            continue;
+          }
+          case 15: {
+            if (tag !== 121) {
+              break;
+            }
+
+            message.ringEpoch = reader.fixed64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExportResponse>): ExportResponse {
+    return ExportResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExportResponse>): ExportResponse {
+    const message = createBaseExportResponse();
+    message.rows = object.rows ?? 0;
+    message.columns = object.columns?.map((e) => ExportColumn.fromPartial(e)) || [];
+    message.nextPageToken = object.nextPageToken ?? Buffer.alloc(0);
+    message.nextNodeId = object.nextNodeId ?? "";
+    message.incomplete = object.incomplete ?? false;
+    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
+    return message;
+  },
+};
+
 export type CacheServiceService = typeof CacheServiceService;
 export const CacheServiceService = {
   get: {
@@ -6552,6 +6922,15 @@ export const CacheServiceService = {
     responseSerialize: (value: ScanResponse): Buffer => Buffer.from(ScanResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ScanResponse => ScanResponse.decode(value),
   },
+  export: {
+    path: "/cacheservice.v1.CacheService/Export" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: ExportRequest): Buffer => Buffer.from(ExportRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ExportRequest => ExportRequest.decode(value),
+    responseSerialize: (value: ExportResponse): Buffer => Buffer.from(ExportResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ExportResponse => ExportResponse.decode(value),
+  },
 } as const;
 
 export interface CacheServiceServer extends UntypedServiceImplementation {
@@ -6571,6 +6950,7 @@ export interface CacheServiceServer extends UntypedServiceImplementation {
   invalidateTag: handleUnaryCall<InvalidateTagRequest, InvalidateTagResponse>;
   invalidatePrefix: handleUnaryCall<InvalidatePrefixRequest, InvalidatePrefixResponse>;
   scan: handleUnaryCall<ScanRequest, ScanResponse>;
+  export: handleUnaryCall<ExportRequest, ExportResponse>;
 }
 
 export interface CacheServiceClient extends Client {
@@ -6783,6 +7163,21 @@ export interface CacheServiceClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ScanResponse) => void,
+  ): ClientUnaryCall;
+  export(
+    request: ExportRequest,
+    callback: (error: ServiceError | null, response: ExportResponse) => void,
+  ): ClientUnaryCall;
+  export(
+    request: ExportRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ExportResponse) => void,
+  ): ClientUnaryCall;
+  export(
+    request: ExportRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ExportResponse) => void,
   ): ClientUnaryCall;
 }
 
