@@ -76,6 +76,7 @@ nav:
           - guides/sessions.md
           - guides/locks-and-rate-limits.md
           - Collections: guides/collections.md
+          - SQL: guides/sql.md
           - Pub/sub: guides/pubsub.md
           - Near cache: guides/near-cache.md
           - Replica lag: guides/replica-lag.md

@@ -39,6 +39,7 @@ _GCRA_SHA = sha1(GCRA.encode()).hexdigest()
 
 WITHOUT_ROW = {
     "calls no node": "close typed with_codec node_addresses hash list sorted_set unsorted_set lock.check",
+    "reads a whole prefix": "sql table",
     "works on all keys of all nodes": "flush_all invalidate_prefix invalidate_tag scan scan_page",
     "has a benchmark of its own": "export export_page",
     "works on a topic": "publish subscribe",

@@ -30,6 +30,7 @@ _SECTIONS = {
         "touch": ("entries.touch", "Change an entry's time to live."),
         "incr": ("entries.incr", "Add to a counter."),
         "scan": ("entries.scan", "List entries, by prefix or tag."),
+        "sql": ("sql.sql", "Query entries with SQL."),
         "invalidate": ("entries.invalidate", "Delete entries by prefix or tag."),
         "flush": ("entries.flush", "Delete all entries."),
     },

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import starmap
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 
 from cacheservice.address import split_list
 from cacheservice.certificates import Certificates, Tls
@@ -61,7 +61,7 @@ from cacheservice.client.values.arguments import (
     checked_wait,
     is_nearest,
 )
-from cacheservice.client.values.codecs import Codec, Value
+from cacheservice.client.values.codecs import Codec, MsgspecCodec, Value
 from cacheservice.client.values.keys import checked_key, checked_keys
 from cacheservice.client.values.results import (
     Outcome,
@@ -76,6 +76,8 @@ from cacheservice.v1 import cache_pb2 as pb
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
+
+    from cacheservice.client.sql import Result, Session, Table, TableOptions
 
 Routing = Literal["direct", "proxy"]
 
@@ -280,6 +282,48 @@ class Client(Commands[Value]):
         it closes the client.
         """
         return cast("Client[T]", self._view(self._values.with_codec(codec)))
+
+    # SQL
+
+    def table(self, prefix: str, **options: Unpack[TableOptions]) -> Table:
+        """Returns the entries under `prefix` as a table for `sql`, Polars or pandas, without calling a node.
+
+        The options are `columns`, `kind`, `format`, `on_misfit` and `partial`; see docs/guides/sql.md.
+        Raises ImportError without the extra `sql`.
+        """
+        from cacheservice.client.sql import Table
+
+        targets, _, _, tls, _ = self._options
+        routing: Routing = "direct" if self._is_direct else "proxy"
+        connect = partial(Client, targets, routing=routing, timeout=self._timeout, telemetry=False, tls=tls)
+        if (codec := self._values.codec) is None:
+            return Table(connect, None, prefix, **options)
+        return Table(connect, "msgpack" if isinstance(codec, MsgspecCodec) else "json", prefix, **options)
+
+    async def sql(
+        self,
+        query: str,
+        parameters: Sequence[Any] | Mapping[str, Any] = (),
+        *,
+        tables: Mapping[str, Any] | None = None,
+    ) -> Result:
+        """Runs a query with DuckDB, in other threads of this process. The result is not a snapshot.
+
+            result = await cache.sql('SELECT key FROM "session:" WHERE user_id = ?', [7])
+
+        The query can read quoted prefixes that end in a colon, `entries`, files, and `tables`: results of
+        `table`, or data frames, by name. `timeout` does not limit the whole query. Raises InvalidArgument
+        if DuckDB refuses the query, UndecodableValue if a value does not fit its column, and Unavailable if a
+        part of the cluster cannot be read.
+        """
+
+        def open_session() -> Session:
+            from cacheservice.client.sql import Session
+
+            return Session(self.table, tables)
+
+        with self._telemetry.span("sql"):
+            return await (await asyncio.to_thread(open_session)).run_and_close(query, parameters)
 
     # Locks
 

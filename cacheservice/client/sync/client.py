@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
 from weakref import WeakMethod, finalize
 
 from cacheservice.certificates import Tls
@@ -60,6 +60,8 @@ from cacheservice.errors import CacheServiceError, DeadlineExceeded
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
+
+    from cacheservice.client.sql import Result, Table, TableOptions
 
 Default = TypeVar("Default")
 T = TypeVar("T")
@@ -493,6 +495,23 @@ class SyncClient(Generic[Value]):
     def unsorted_set(self, key: str, member: type[Member] = str) -> SyncUnsortedSet[Member, Value]:  # type: ignore[assignment]
         """Returns a handle for the set at `key`, whose members have the type `member`."""
         return SyncUnsortedSet(UnsortedSet(BlockingCalls(self), key, member))
+
+    def table(self, prefix: str, **options: Unpack[TableOptions]) -> Table:
+        """Returns the entries under `prefix` as a table, without calling a node; see `Client.table`."""
+        return self._new_client(codec=self._values.codec, telemetry=False).table(prefix, **options)
+
+    def sql(
+        self,
+        query: str,
+        parameters: Sequence[Any] | Mapping[str, Any] = (),
+        *,
+        tables: Mapping[str, Any] | None = None,
+    ) -> Result:
+        """Runs a query with DuckDB in this process; see `Client.sql`."""
+        from cacheservice.client.sql import Session
+
+        with self._telemetry.span("sql"), Session(self.table, tables) as session:
+            return session.run(query, parameters)
 
     def rate_limit(
         self, key: str, limit: int, period: Duration, *, burst: int | None = None, cost: int = 1

@@ -78,6 +78,7 @@ async def with_asyncio() -> None:
             assert_type(entry.value, bytes | None)
         assert_type(cache.undecodable_values, int)
         assert_type(cache.timeout, float)
+        assert_type((await cache.sql("SELECT 1", tables={"a": cache.table("a:")})).columns, list[str])
         assert_type(await cache.publish("prices", b"17"), int)
         async with cache.subscribe("prices") as messages:
             assert_type(await anext(messages), TopicMessage[bytes] | TopicGap)
@@ -218,6 +219,7 @@ def with_threads() -> None:
         assert_type(cache.publish("prices", b"17"), int)
         with cache.subscribe("prices") as messages:
             assert_type(next(messages), TopicMessage[bytes] | TopicGap)
+        assert_type(cache.sql("SELECT 1", tables={"a": cache.table("a:")}).columns, list[str])
         assert_type(cache.call(lambda client: client.get("a")), bytes | None)
 
         @cache.cached("user:{user_id}", ttl=60)

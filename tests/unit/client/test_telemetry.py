@@ -75,7 +75,7 @@ async def test_every_call_is_a_span(application: Application, cache: Client) -> 
     await cache.rate_limit("rate", 1, 1)
     await cache.flush_all()
     methods = {name for name, _ in getmembers(Client, iscoroutinefunction) if not name.startswith("_")}
-    assert methods - {*application.names()} == {"close", "export_page", "scan_page", "warm"}, (
+    assert methods - {*application.names()} == {"close", "export_page", "scan_page", "sql", "warm"}, (
         "a new method needs a span"
     )
     sizes = {span.name: attributes(span).get("cacheservice.keys") for span in application.spans()}

@@ -1,0 +1,167 @@
+"""The command `sql`."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tomllib
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from enum import StrEnum
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.markup import escape
+
+from cacheservice.cli.connecting import open_client, with_tls_flags
+from cacheservice.cli.output import DEFAULT_TARGET, Target, fail, pluralize, printable, run, split_targets
+from cacheservice.cli.tables import print_table
+from cacheservice.client import Client
+from cacheservice.client.values.keys import checked_keys
+from cacheservice.errors import CacheServiceError, InvalidArgument
+
+if TYPE_CHECKING:
+    from cacheservice.client.sql import Report, Result, Session, Table
+
+_SHOWN_ROWS = 1_000
+_KEYS_PER_CALL = 1_000
+
+
+class Output(StrEnum):
+    TABLE = "table"
+    CSV = "csv"
+    JSON = "json"
+    PARQUET = "parquet"
+
+
+class OnMisfit(StrEnum):
+    ERROR = "error"
+    NULL = "null"
+
+
+@with_tls_flags
+def sql(
+    query: Annotated[str | None, typer.Argument(help="Without it, queries are read from stdin.")] = None,
+    tables: Annotated[Path | None, typer.Option("--tables", help="A TOML file that declares tables.")] = None,
+    output: Annotated[Output, typer.Option("--format", help="json is an object per line.")] = Output.TABLE,
+    on_misfit: Annotated[
+        OnMisfit, typer.Option("--on-misfit", help="What a value that does not fit its column becomes.")
+    ] = OnMisfit.ERROR,
+    is_partial: Annotated[bool, typer.Option("--partial", help="Go on if entries are unreachable.")] = False,
+    invalidate: Annotated[
+        bool, typer.Option("--invalidate", help="Delete the entries in the result's column `key`.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before deleting.")] = False,
+    target: Target = DEFAULT_TARGET,
+) -> None:
+    """Query entries with DuckDB's SQL.
+
+    A quoted prefix that ends in a colon, such as "user:", is a table of its JSON values. The table `entries`
+    has the metadata of all entries.
+    """
+    try:
+        from cacheservice.client.sql import Session
+    except ImportError as error:
+        fail(str(error), code=2)
+    if query is None and (invalidate or output is Output.PARQUET):
+        fail("--invalidate and --format parquet need the query as an argument", code=2)
+    if output is Output.PARQUET and sys.stdout.isatty():
+        fail("Parquet is binary: redirect the output to a file", code=2)
+    cache = open_client(split_targets(target))
+    table = partial(cache.table, on_misfit=on_misfit.value, partial=is_partial)
+    with Session(table, _read_tables(tables, table) if tables else {}) as session:
+        try:
+            if query is None and sys.stdin.isatty():
+                _prompt(session, output)
+            elif query is not None and invalidate:
+                _invalidate(cache, session.run(query), yes)
+            else:
+                _print(session, sys.stdin.read() if query is None else query, output)
+        except CacheServiceError as error:
+            fail(_message(error), code=2 if isinstance(error, InvalidArgument) else 1)
+
+
+def _read_tables(path: Path, table: Callable[..., Table]) -> dict[str, Table]:
+    try:
+        return {name: table(**options) for name, options in tomllib.loads(path.read_text()).items()}
+    except (OSError, ValueError, TypeError, InvalidArgument) as error:
+        fail(f"--tables {path}: {error}", code=2)
+
+
+def _prompt(session: Session, output: Output) -> None:
+    with suppress(ImportError):
+        import_module("readline")
+    print("End a query with a semicolon. Ctrl-C cancels it, and Ctrl-D exits.", file=sys.stderr)
+    while True:
+        try:
+            query = ""
+            while not query.rstrip().endswith(";"):
+                query += input("...> " if query.strip() else "sql> ") + "\n"
+            _print(session, query, output)
+        except CacheServiceError as error:
+            print(f"error: {_message(error)}", file=sys.stderr)
+        except KeyboardInterrupt:
+            print()
+        except EOFError:
+            return
+
+
+def _print(session: Session, query: str, output: Output) -> None:
+    if output is Output.TABLE:
+        result = session.run(query)
+        rows = replace(result, arrow=result.arrow[:_SHOWN_ROWS]).rows()
+        header = [escape(printable(name)) for name in result.columns]
+        print_table(header, (list(map(_cell, row)) for row in rows))
+        if more := len(result.arrow) - len(rows):
+            print(f"and {pluralize(more, 'more row')}; other formats print all", file=sys.stderr)
+    else:
+        # Through a file, so that a query that fails halfway prints nothing.
+        with TemporaryDirectory() as folder:
+            path = Path(folder, "result")
+            path.touch()
+            quoted = str(path).replace("'", "''")
+            result = session.run(query, copy_to=f"'{quoted}' (FORMAT {output})")
+            with path.open("rb") as file:
+                shutil.copyfileobj(file, sys.stdout.buffer)
+            sys.stdout.flush()
+    _warn(result.report)
+
+
+def _cell(value: object) -> object:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return "NULL" if value is None else value
+
+
+def _message(error: CacheServiceError) -> str:
+    return "\n".join(map(printable, error.message.splitlines()))
+
+
+def _warn(report: Report) -> None:
+    if report.misfits:
+        heading = f"warning: {pluralize(report.misfits, 'value')} did not fit and became NULL, such as"
+        print(heading, *map(printable, report.examples), sep="\n  ", file=sys.stderr)
+    if not report.is_complete:
+        print("warning: the result is partial: some entries could not be read", file=sys.stderr)
+
+
+def _invalidate(cache: Client, result: Result, is_confirmed: bool) -> None:
+    _warn(result.report)
+    if result.columns.count("key") != 1 or result.arrow["key"].type != "string":
+        fail("--invalidate needs a result with one VARCHAR column named key", code=2)
+    keys = checked_keys(result.arrow["key"].drop_null().to_pylist())
+    print(f"the query returned {pluralize(len(keys), 'key')}", flush=True)
+    if keys and not is_confirmed:
+        typer.confirm("Delete their entries?", abort=True, err=True)
+
+    async def delete() -> int:
+        async with cache:
+            starts = range(0, len(keys), _KEYS_PER_CALL)
+            return sum([await cache.delete_many(keys[start : start + _KEYS_PER_CALL]) for start in starts])
+
+    print(f"deleted {pluralize(run(delete()), 'entry', 'entries')}")

@@ -1,0 +1,188 @@
+"""Runs queries on DuckDB, which reads tables as Arrow streams."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass
+from tempfile import TemporaryDirectory
+from typing import Any, Self
+
+import duckdb
+import pyarrow as pa
+from duckdb._sources import ArrowScanSource
+
+from cacheservice.client.sql.source import Reading, Report
+from cacheservice.client.sql.table import Table
+from cacheservice.errors import InvalidArgument, ResourceExhausted
+
+Parameters = Sequence[Any] | Mapping[str, Any]
+
+_IDENTIFIER = re.compile(rb'"((?:[^"]|"")*)"|([\w$\x80-\xff]+)')
+
+
+@dataclass(frozen=True)
+class Result:
+    """The rows of a query, in memory. Polars and pandas read it as an Arrow stream."""
+
+    arrow: pa.Table
+    report: Report
+
+    @property
+    def columns(self) -> list[str]:
+        return list(self.arrow.column_names)
+
+    def rows(self) -> list[tuple[Any, ...]]:
+        """Returns the rows as Python values. DuckDB's 128-bit integers, such as sums, become int."""
+        return list(zip(*map(_python_values, self.arrow.columns), strict=True))
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        return self.arrow.__arrow_c_stream__(requested_schema)
+
+
+class Session:
+    """A DuckDB database in memory, which runs one query at a time.
+
+    `table` is `cache.table`, for `entries` and for the prefixes that queries name. Queries run in a thread,
+    so that the caller can be interrupted while they wait for a node.
+    """
+
+    def __init__(self, table: Callable[..., Table], tables: Mapping[str, Any] | None = None) -> None:
+        self._table = table
+        self._tables = {"entries": table("", kind="entries")}
+        self._tables |= {name.lower(): each for name, each in (tables or {}).items()}
+        self._reading = Reading()
+        self._folder = TemporaryDirectory(prefix="cacheservice-sql-")
+        self._database = duckdb.connect(config={"temp_directory": self._folder.name})
+        self._database.execute("SET python_enable_replacements = false; SET enable_progress_bar = false")
+        self._thread = ThreadPoolExecutor(1, "cacheservice-sql")
+        self._running: Future[Result] | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._interrupt()
+        self._thread.shutdown()
+        self._database.close()
+        self._folder.cleanup()
+
+    def run(self, query: str, parameters: Parameters = (), *, copy_to: str = "") -> Result:
+        """Runs a query. `copy_to`, such as `'a.csv' (FORMAT csv)`, streams its rows to a file instead."""
+        try:
+            return self._submit(query, parameters, copy_to).result()
+        finally:
+            self._interrupt()
+
+    async def run_and_close(self, query: str, parameters: Parameters) -> Result:
+        try:
+            return await asyncio.wrap_future(self._submit(query, parameters, ""))
+        finally:
+            await asyncio.shield(asyncio.to_thread(self.close))
+
+    def _submit(self, query: str, parameters: Parameters, copy_to: str) -> Future[Result]:
+        self._reading = Reading()
+        self._running = self._thread.submit(self._execute, query, parameters, copy_to)
+        return self._running
+
+    def _interrupt(self) -> None:
+        # DuckDB forgets an interrupt that comes before its query has begun.
+        while self._running is not None and not self._running.done():
+            self._database.interrupt()
+            self._reading.stop()
+            wait([self._running], timeout=0.05)
+
+    def _execute(self, query: str, parameters: Parameters, copy_to: str) -> Result:
+        database, reading = self._database, self._reading
+        tables: list[Table] = []
+        try:
+            tables = self._register(query)
+            if (relation := database.sql(query, params=parameters or None)) is not None:
+                if not copy_to:
+                    return Result(_to_arrow(relation), reading.report)
+                relation.query("cacheservice_result", f"COPY (FROM cacheservice_result) TO {copy_to}")
+            return Result(pa.table({}), reading.report)
+        except (duckdb.Error, pa.ArrowException, OSError) as error:
+            if reading.error is not None:
+                raise reading.error from None
+            if isinstance(error, duckdb.BinderException):
+                raise InvalidArgument("\n".join([str(error), *_without_fields(tables)])) from error
+            is_memory = isinstance(error, duckdb.OutOfMemoryException)
+            raise (ResourceExhausted if is_memory else InvalidArgument)(str(error)) from error
+        finally:
+            reading.stop()
+
+    def _register(self, query: str) -> list[Table]:
+        """Registers and returns the tables that the query mentions. Others need no inference."""
+        tables = []
+        prefixes: dict[str, str] = {}
+        for name in dict.fromkeys(_identifiers(query)):
+            table = self._tables.get(name.lower())
+            if table is None and name.endswith(":"):
+                if (other := prefixes.setdefault(name.lower(), name)) != name:
+                    raise InvalidArgument(f"SQL ignores case: give {name!r} and {other!r} names of their own")
+                table = self._table(name)
+            if isinstance(table, Table):
+                tables.append(table)
+                table.infer(self._reading)
+                self._database.register(name, _Scans(table, lambda: self._reading))
+            elif table is not None:
+                self._database.register(name, table)
+        return tables
+
+
+class _Scans(ArrowScanSource):
+    """Opens a new stream for each scan of a table, with only the columns of that scan.
+
+    The base class is private to DuckDB, hence the narrow range of versions in pyproject.toml. The public
+    Arrow stream interface has no way to ask for columns.
+    """
+
+    schema_is_stable = True
+
+    def __init__(self, table: Table, reading: Callable[[], Reading]) -> None:
+        super().__init__(table)
+        self._reading = reading
+
+    def __arrow_c_schema__(self) -> object:
+        return self.obj.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        return self.stream(None, ())[0]
+
+    def stream(self, columns: Sequence[int] | None, filters: object) -> tuple[object, bool]:  # noqa: ARG002
+        names = self.obj.schema.names
+        chosen = [names[column] for column in columns] if columns else None
+        return self.obj.reader(chosen, self._reading()).__arrow_c_stream__(), chosen is not None
+
+
+def _identifiers(query: str) -> Iterator[str]:
+    text = query.encode()
+    for position, _ in duckdb.tokenize(query):
+        if match := _IDENTIFIER.match(text, position):
+            yield (match[2] or match[1]).decode().replace('""', '"')
+
+
+def _without_fields(tables: list[Table]) -> Iterator[str]:
+    for table in tables:
+        if not table.columns and table.kind != "entries":
+            found = f"No fields were found in entries of the kind {table.kind!r} under {table.prefix!r}."
+            yield f"{found} Check the prefix, or declare the table's kind, format or columns."
+
+
+def _to_arrow(relation: duckdb.DuckDBPyRelation) -> pa.Table:
+    if any("UHUGEINT" in str(kind) for kind in relation.types):
+        raise InvalidArgument("Arrow would make a large UHUGEINT negative: cast it to VARCHAR")
+    return relation.to_arrow_table()
+
+
+def _python_values(column: pa.ChunkedArray) -> list[Any]:
+    values: list[Any] = column.to_pylist()
+    if column.type == pa.decimal128(38, 0):
+        return [None if value is None else int(value) for value in values]
+    return values

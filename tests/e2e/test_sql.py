@@ -1,0 +1,324 @@
+"""SQL and tables, on real nodes. test_docs.py runs the recipes for Polars, pandas and Dask."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import pickle
+import random
+import signal
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from typer.testing import CliRunner
+
+from cacheservice import Client, JsonCodec, MsgspecCodec, SyncClient
+from cacheservice.cli.main import app
+from cacheservice.errors import InvalidArgument, Unavailable, UndecodableValue
+from cacheservice.testing import ProcessCluster, wait_until
+
+duckdb = pytest.importorskip("duckdb")
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[ProcessCluster]:
+    with ProcessCluster(1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def cache(node: ProcessCluster) -> Iterator[SyncClient]:
+    with SyncClient(node.addresses, timeout=60) as client:
+        yield client
+
+
+def stored(cache: SyncClient[Any], *values: Any) -> str:
+    prefix = f"t:{uuid4().hex}:"
+    cache.set_many({f"{prefix}{n}": value for n, value in enumerate(values)})
+    return prefix
+
+
+def contents(cache: SyncClient[Any], prefix: str, **options: Any) -> list[tuple[Any, ...]]:
+    result = cache.sql("FROM t ORDER BY ALL", tables={"t": cache.table(prefix, **options)})
+    return [row[1:] for row in result.rows()]
+
+
+def is_exporting() -> bool:
+    return any(thread.name == "cacheservice-export" for thread in threading.enumerate())
+
+
+def after_each_batch(monkeypatch: pytest.MonkeyPatch, action: Callable[[Any], object]) -> None:
+    from cacheservice.client.sql.source import _Export
+
+    take = _Export.take
+
+    def observed(export: _Export) -> Any:
+        if (batch := take(export)) is not None:
+            action(batch)
+        return batch
+
+    monkeypatch.setattr(_Export, "take", observed)
+
+
+@pytest.mark.parametrize(
+    ("kind", "good", "expected", "bad"),
+    [
+        ("BIGINT", "7", 7, f'19.99 1.0 "1" true {2**63} [1] NaN 1,"a":2 1,"\\u0061":2 1,"a":null 1}}{{'),
+        ("DOUBLE", '7,"b":{"a":1},"A":2', 7.0, f'{2**53 + 1} "1.5" true 1e999'),
+        ("VARCHAR", '"a"', "a", '1 {} "\\ud800"'),
+        ("BOOLEAN", "true", True, '1 "true"'),
+        ("DATE", '"2020-02-29"', date(2020, 2, 29), '"1-2-3" "epoch" "2021-02-29" 5 "2020-01-01T01:00"'),
+        (
+            "TIMESTAMPTZ",
+            '"2020-01-01T01:00+01:00"',
+            datetime(2020, 1, 1, tzinfo=UTC),
+            '"2020-01-01T01:00" "2020-01-01T01:00:00.0000001Z"',
+        ),
+        (
+            "DECIMAL(4,2)",
+            "19.990",
+            Decimal("19.99"),
+            f'19.999 100 19.99000000000000000001 "NaN" true 1e-39 1e39 {2**128 + 1}',
+        ),
+        ("BIGINT[]", "[1,null]", [1, None], '[1.5] 1 "1"'),
+        ("DATE[][]", '[["2020-02-29"],null]', [[date(2020, 2, 29)], None], "[[1]]"),
+        ("JSON", "[0.10000000000000000001]", "[0.10000000000000000001]", "[1,]"),
+    ],
+)
+def test_misfits_are_named_or_counted(
+    cache: SyncClient, kind: str, good: str, expected: Any, bad: str
+) -> None:
+    texts = [good, "null", *bad.split()]
+    prefix = stored(cache, *(b'{"a":%b}' % text.encode() for text in texts))
+    table = cache.table(prefix, columns={"a": kind}, on_misfit="null")
+    result = cache.sql("FROM t WHERE a IS NOT NULL", tables={"t": table})
+    assert result.rows() == [(f"{prefix}0", expected)]
+    assert result.report.misfits == len(bad.split())
+    with pytest.raises(UndecodableValue, match=f"{prefix}2"):
+        contents(cache, f"{prefix}2", columns={"a": kind})
+
+
+def test_inference_changes_no_value(cache: SyncClient) -> None:
+    first = {"ID": 1, "big": 1, "day": "2020-01-01", "id": 1, "key": None, "mixed": 1, "wide": 0.5}
+    last = {"ID": 19.99, "big": 2**70, "day": "epoch", "id": 2, "key": True, "mixed": "1", "wide": 2**60 + 1}
+    prefix = stored(cache.with_codec(JsonCodec()), last | {'z"': 3}, *[first] * 21_000)
+    result = cache.sql(f'FROM "{prefix}" ORDER BY key LIMIT 1')
+    assert result.columns == ["key", "ID", "big", "day", "id_", "key_", "mixed", "wide", 'z"']
+    assert result.rows() == [(f"{prefix}0", 19.99, 2**70, "epoch", 2, True, '"1"', str(2**60 + 1), 3)]
+    cache.invalidate_prefix(prefix)
+
+
+@dataclass
+class Note:
+    text: str
+
+
+def test_codecs_and_compression(node: ProcessCluster) -> None:
+    texts = ["a", "é" * 500]
+    with SyncClient(node.addresses, compress_above=100, timeout=60) as cache:
+        views: list[Any] = [
+            cache.with_codec(JsonCodec()),
+            cache.with_codec(MsgspecCodec()),
+            cache.typed(Note),
+        ]
+        for view, make in zip(views, (dict, dict, Note), strict=True):
+            assert contents(view, stored(view, *(make(text=text) for text in texts))) == list(zip(texts))
+        assert contents(cache, stored(cache, b"1", b"2")) == [(1,), (2,)]
+
+
+def test_collections(cache: SyncClient) -> None:
+    cache.hash("c:h1").set({"n": b"1", "zip": b"007"})
+    cache.hash("c:h2").set({"n": b"2"})
+    for key in ("c:l1", "c:l2"):
+        cache.list(key).push(b"b", b"a")
+    cache.unsorted_set("c:s").add("x", "y")
+    cache.sorted_set("c:z").add({"5": 1.5})
+    assert contents(cache, "c:", kind="hash") == [("1", "007"), ("2", None)]
+    assert contents(cache, "c:", kind="hash", columns={"n": "BIGINT"}) == [(1,), (2,)]
+    assert contents(cache, "c:", kind="list") == [(0, "b"), (1, "a")] * 2
+    assert contents(cache, "c:", kind="set") == [("x",), ("y",)]
+    assert contents(cache, "c:", kind="sorted_set", columns="BIGINT") == [(1.5, 5)]
+    assert [row[0] for row in contents(cache, "c:h", kind="entries")] == ["hash"] * 2
+    assert contents(cache, "c:") == []
+
+
+def test_partitions_share_the_schema_and_the_rows(cache: SyncClient) -> None:
+    table = cache.table(stored(cache, b"0.5", *[b"1"] * 99))
+    parts = [pickle.loads(pickle.dumps(part)).read() for part in table.partitions(3)]
+    assert all(len(part) and part.schema == table.schema for part in parts)
+    assert sorted(key for part in parts for key in part["key"].to_pylist()) == sorted(
+        table.read()["key"].to_pylist()
+    )
+
+
+def test_only_what_is_needed_travels(cache: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    prefix = stored(cache, *[b'{"a":1,"b":"%b"}' % (b"x" * 20_000)] * 1_000)
+    tables = {"t": cache.table(prefix, columns={"a": "BIGINT", "b": "BIGINT"})}
+    batches: list[Any] = []
+    after_each_batch(monkeypatch, batches.append)
+    assert cache.sql("SELECT count(*) FROM t", tables=tables).rows() == [(1_000,)]
+    assert {name for batch in batches for name in batch.columns} == {"key"}
+    batches.clear()
+    assert cache.sql("SET threads = 1; SELECT a FROM t LIMIT 1", tables=tables).rows() == [(1,)]
+    assert sum(batch.rows for batch in batches) < 500
+    assert not is_exporting()
+
+
+def test_interrupts_end_a_query_that_waits(node: ProcessCluster, cache: SyncClient) -> None:
+    def press_ctrl_c() -> None:
+        wait_until(is_exporting, "the export")
+        os.kill(os.getpid(), signal.SIGINT)
+
+    async def cancel() -> None:
+        async with Client(node.addresses, timeout=3_600) as client:
+            assert (await client.sql("SELECT ?", [1])).rows() == [(1,)]
+            query = asyncio.create_task(client.sql('FROM "t:"'))
+            await asyncio.to_thread(wait_until, is_exporting, "the export")
+            query.cancel()
+            await asyncio.wait([query])
+
+    node["n1"].pause()
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        asyncio.run(cancel())
+        assert not is_exporting()
+        threading.Thread(target=press_ctrl_c).start()
+        with pytest.raises(KeyboardInterrupt):
+            cache.sql("FROM entries")
+        assert not is_exporting()
+    finally:
+        signal.signal(signal.SIGINT, handler)
+        node["n1"].resume()
+
+
+def test_command_line(cache: SyncClient, tmp_path: Path) -> None:
+    prefix = stored(cache, b'{"a":1}', b'{"a":2}', b'{"a":"x"}')
+    (tables := tmp_path / "t.toml").write_text(f'[t]\nprefix = "{prefix}"\ncolumns = {{ a = "BIGINT" }}')
+
+    def sql(*arguments: str, stdin: str = "") -> Any:
+        flags = ["--target", cache.target, "--tables", str(tables), "--on-misfit", "null"]
+        return CliRunner().invoke(app, ["sql", *flags, *arguments], input=stdin, catch_exceptions=False)
+
+    query = "SELECT a FROM t WHERE a = 2;"
+    assert sql(stdin=query).stdout.split() == sql(query, "--format", "csv").stdout.split() == ["a", "2"]
+    result = sql(query, "--format", "json")
+    assert json.loads(result.stdout) == {"a": 2}
+    assert "1 value did not fit" in result.stderr
+    (file := tmp_path / "a.parquet").write_bytes(sql(query, "--format", "parquet").stdout_bytes)
+    assert sql(query, "--format", "csv", "--on-misfit", "error").exit_code == 1
+    assert sql(query, "--invalidate").exit_code == sql("SELEC").exit_code == 2
+    joined = f"SELECT key FROM t JOIN '{file}' USING (a)"
+    assert "1 key" in sql(joined, "--invalidate", stdin="n\n").stdout
+    assert "deleted 1 entry" in sql(joined, "--invalidate", stdin="y\n").stdout
+    assert {entry.key[-1] for entry in cache.scan(prefix)} == {"0", "2"}
+
+
+def test_the_prompt_survives_errors_and_keeps_views(cache: SyncClient) -> None:
+    view = f'CREATE VIEW v AS\nFROM "{stored(cache, b"321")}";\n'
+    keyboard, terminal = os.openpty()
+    os.write(keyboard, f"SELEC;\n{view}SELECT value * 2 AS a FROM v;\n\x04".encode())
+    command = [sys.executable, "-m", "cacheservice", "sql", "--target", cache.target]
+    with open(keyboard), open(terminal) as stdin:
+        assert "642" in subprocess.check_output(command, stdin=stdin, text=True).split()
+
+
+def test_refusals(cache: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(InvalidArgument, match="ignores case"):
+        cache.sql('FROM "a:" x, "A:" y')
+    with pytest.raises(InvalidArgument, match="kind 'value' under 'a:'"):
+        cache.sql('SELECT price FROM "a:"')
+    with pytest.raises(InvalidArgument, match="type must be"):
+        cache.table("a:", columns={"a": "FLOAT"})
+    monkeypatch.setitem(sys.modules, "duckdb", None)
+    monkeypatch.delitem(sys.modules, "cacheservice.client.sql")
+    monkeypatch.delitem(sys.modules, "cacheservice.client.sql.session")
+    with pytest.raises(ImportError, match=r"cacheservice\[sql\]"):
+        cache.table("a:")
+
+
+def generated_queries(rng: random.Random) -> Iterator[str]:
+    for number in range(50):
+        tests = [
+            f"price > {rng.randrange(99)}",
+            f"buyer % {rng.randint(2, 5)} = 1",
+            "shop IS NULL",
+            "shop LIKE 'é%'",
+            "paid",
+        ]
+        where = rng.choice([" AND NOT ", " OR "]).join(rng.sample(tests, 2))
+        group = rng.choice(["shop", "buyer", "paid"])
+        total = rng.choice(["sum(price)", "count(*)", "max(shop)", "count(DISTINCT buyer)"])
+        join = rng.choice(["JOIN", "LEFT JOIN", "FULL JOIN"])
+        yield [
+            f"SELECT key, {group} FROM o WHERE {where}",
+            f"SELECT {group}, {total} FROM o WHERE {where} GROUP BY 1",
+            f"SELECT city, {total} FROM o {join} u ON buyer = id WHERE {where} GROUP BY 1",
+            f"SELECT key, {total} OVER (PARTITION BY {group} ORDER BY key) FROM o WHERE {where}",
+            f"SELECT a.{group}, b.price FROM o a {join} (FROM o WHERE {where}) b USING (key)",
+            f"WITH c AS (FROM o WHERE {where}) SELECT key FROM c WHERE price >= (SELECT avg(price) FROM c)",
+        ][number % 6]
+
+
+def test_queries_agree_with_files_while_nodes_die_and_join(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = random.Random(57)
+    orders = {
+        f"o:{n}": {
+            "buyer": rng.randrange(60),
+            "price": rng.randrange(400) / 4,
+            "shop": rng.choice(["a", "é\n", None]),
+            "paid": n % 3 == 0,
+            "note": "x" * 8_000,
+        }
+        for n in range(1_000)
+    }
+    data: dict[str, Any] = {
+        "o": orders,
+        "u": {f"u:{n}": {"id": n, "city": f"c{n % 7}"} for n in range(9, 70)},
+    }
+    with (
+        ProcessCluster(3) as cluster,
+        SyncClient(cluster.addresses, codec=JsonCodec(), timeout=60) as cache,
+        duckdb.connect() as reference,
+    ):
+        for name, rows in data.items():
+            cache.set_many(rows)
+            (file := tmp_path / f"{name}.json").write_text(
+                json.dumps([{"key": key} | row for key, row in rows.items()])
+            )
+            reference.execute(f"CREATE TABLE {name} AS FROM '{file}'")
+        tables = {name: cache.table(f"{name}:") for name in data}
+        faults: dict[int, Callable[[], object]] = {13: cluster["n2"].kill, 19: lambda: cluster.add("n4")}
+        number = 0
+        after_each_batch(monkeypatch, lambda _: faults.pop(number, tuple)())
+        for number, query in enumerate(generated_queries(rng)):
+            expected = Counter(reference.execute(query).fetchall())
+            assert Counter(cache.sql(query, tables=tables).rows()) == expected, (number, query)
+        assert not faults
+
+
+async def test_an_unreadable_range_is_an_error_or_reported() -> None:
+    with ProcessCluster(3, replication_factor=1) as cluster:
+        async with Client(cluster["n1"].address, routing="proxy", timeout=10) as cache:
+            await cache.set_many({f"p:{n}": b"1" for n in range(100)})
+            tables = [cache.table("p:", columns="BIGINT", partial=partial) for partial in (False, True)]
+            await cache.sql("SELECT 1")  # Imports the engine, so that both exports begin with n3 in the ring.
+            cluster["n3"].pause()
+            strict, lenient = (asyncio.create_task(cache.sql("FROM t", tables={"t": t})) for t in tables)
+            with pytest.raises(Unavailable):
+                await strict
+            result = await lenient
+            assert 0 < len(result.rows()) < 100
+            assert not result.report.is_complete
