@@ -9,7 +9,6 @@ of the node hears of the invalidation. Then one transaction updates all rows.
 from __future__ import annotations
 
 import argparse
-import re
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -20,6 +19,7 @@ from threading import Thread
 
 import grpc
 
+from benchmarks.harness.servers import peak_mib
 from cacheservice import SyncClient
 from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.testing.follower import FollowerProcess
@@ -62,13 +62,14 @@ class Benchmark:
         return cuts[98]
 
     def large_transaction(self, follower: FollowerProcess, rows: int) -> None:
-        last, before = f"user:{rows - 1}", _peak_mib(follower)
+        last, before = f"user:{rows - 1}", peak_mib(follower.process.pid)
         self._cache.set(last, b"old")
         self._database.sql("UPDATE users SET visits = visits + 1")
         committed = time.monotonic()
         wait_until(lambda: self._cache.get(last) is None, "the large transaction", 120)
         print(f"{rows:,} rows at once: invalidated {time.monotonic() - committed:.1f} s after the commit")
-        print(f"the follower's peak memory: {before} MiB before, {_peak_mib(follower)} MiB after")
+        after = peak_mib(follower.process.pid)
+        print(f"the follower's peak memory: {before:.0f} MiB before, {after:.0f} MiB after")
 
     def _update(self, after_commit: Callable[[str], object]) -> list[float]:
         sent = []
@@ -80,11 +81,6 @@ class Benchmark:
                 cursor.execute("UPDATE users SET visits = visits + 1 WHERE id = %s", [number])
                 after_commit(key)
         return sent
-
-
-def _peak_mib(follower: FollowerProcess) -> int:
-    status = Path(f"/proc/{follower.process.pid}/status").read_text()
-    return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) // 1024
 
 
 def main() -> None:

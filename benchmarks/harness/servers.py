@@ -68,6 +68,17 @@ def cpu_seconds(processes: Iterable[int]) -> float:
     return sum(time.clock_gettime(~process << 3 | 2) for process in processes)
 
 
+def peak_mib(process: int) -> float:
+    """Returns the largest resident size of a process since its start, or since `reset_peak`. Linux only."""
+    return int(Path(f"/proc/{process}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+
+
+def reset_peak(process: int) -> float:
+    """Lowers `peak_mib` to the present resident size, and returns that."""
+    Path(f"/proc/{process}/clear_refs").write_text("5")
+    return peak_mib(process)
+
+
 @contextmanager
 def redis_cluster() -> Iterator[list[str]]:
     """Runs a Redis Cluster of three masters with a replica each, and yields all six addresses."""
