@@ -238,6 +238,8 @@ def test_refusals(cache: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
         cache.sql('FROM "a:" x, "A:" y')
     with pytest.raises(InvalidArgument, match="kind 'value' under 'a:'"):
         cache.sql('SELECT price FROM "a:"')
+    with pytest.raises(InvalidArgument, match='entries, and prefixes written like "user:"'):
+        cache.sql("FROM 'a:'")
     with pytest.raises(InvalidArgument, match="type must be"):
         cache.table("a:", columns={"a": "FLOAT"})
     monkeypatch.setitem(sys.modules, "duckdb", None)

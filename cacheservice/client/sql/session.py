@@ -112,6 +112,9 @@ class Session:
                 raise reading.error from None
             if isinstance(error, duckdb.BinderException):
                 raise InvalidArgument("\n".join([str(error), *_without_fields(tables)])) from error
+            if isinstance(error, duckdb.CatalogException):
+                hint = f'The tables are {", ".join(self._tables)}, and prefixes written like "user:".'
+                raise InvalidArgument(f"{error}\n{hint}") from error
             is_memory = isinstance(error, duckdb.OutOfMemoryException)
             raise (ResourceExhausted if is_memory else InvalidArgument)(str(error)) from error
         finally:
