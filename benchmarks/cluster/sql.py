@@ -33,7 +33,7 @@ from cacheservice import SyncClient
 from cacheservice.testing import ProcessCluster
 
 NODES = 3
-BYSTANDER_RATE = 500
+BYSTANDER_RATE = 200
 """Reads a second."""
 ALONE_SECONDS = 3.0
 IGNITE_WARM_UPS = 6
