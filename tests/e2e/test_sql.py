@@ -282,7 +282,6 @@ def test_queries_agree_with_files_while_nodes_die_and_join(
             "price": rng.randrange(400) / 4,
             "shop": rng.choice(["a", "é\n", None]),
             "paid": n % 3 == 0,
-            "note": "x" * 8_000,
         }
         for n in range(1_000)
     }
@@ -302,10 +301,13 @@ def test_queries_agree_with_files_while_nodes_die_and_join(
             )
             reference.execute(f"CREATE TABLE {name} AS FROM '{file}'")
         tables = {name: cache.table(f"{name}:") for name in data}
-        faults: dict[int, Callable[[], object]] = {13: cluster["n2"].kill, 19: lambda: cluster.add("n4")}
+        faults: dict[int, Callable[[], object]] = {13: cluster["n2"].kill, 15: lambda: cluster.add("n4")}
         number = 0
         after_each_batch(monkeypatch, lambda _: faults.pop(number, tuple)())
         for number, query in enumerate(generated_queries(rng)):
+            if number in (13, 17):  # Padding makes the exports outlast the read-ahead, and so the faults.
+                padding = {"note": "x" * 8_000 if faults else ""}
+                cache.set_many({key: row | padding for key, row in orders.items()})
             expected = Counter(reference.execute(query).fetchall())
             assert Counter(cache.sql(query, tables=tables).rows()) == expected, (number, query)
         assert not faults
