@@ -220,7 +220,7 @@ class Replicator:
     def _end_round(self, write: _Write) -> None:
         groups = write.groups
         if groups is not None:
-            self._settle_groups(write, groups)
+            self._resolve_groups(write, groups)
         if groups is not None and groups.rounds:
             planned = groups.rounds.pop(0).items()
             left = {node: [row for row in rows if isinstance(write.acks[row], int)] for node, rows in planned}
@@ -230,7 +230,7 @@ class Replicator:
         else:
             self._finish(write)
 
-    def _settle_groups(self, write: _Write, groups: _Groups) -> None:
+    def _resolve_groups(self, write: _Write, groups: _Groups) -> None:
         """Fails the groups of which a row has failed. After the last round, the others are confirmed."""
         for group, rows in list(groups.rows.items()):
             errors = [ack for ack in [write.acks[row] for row in rows] if not isinstance(ack, int)]
