@@ -307,7 +307,7 @@ def test_queries_agree_with_files_while_nodes_die_and_join(
         for number, query in enumerate(generated_queries(rng)):
             if number in (13, 17):  # Padding makes the exports outlast the read-ahead, and so the faults.
                 padding = {"note": "x" * 8_000 if faults else ""}
-                cache.set_many({key: row | padding for key, row in orders.items()})
+                cache.set_many({key: {**row, **padding} for key, row in orders.items()})
             expected = Counter(reference.execute(query).fetchall())
             assert Counter(cache.sql(query, tables=tables).rows()) == expected, (number, query)
         assert not faults
