@@ -54,15 +54,19 @@ HOT_PATH = (
 LEFT_OUT = {
     "client/batching/abandoned.py",
     "node/cluster/configuration.py",
+    "node/cluster/joining.py",
     "node/cluster/succession.py",
+    "node/shard/speculation.py",
     "resp/glob.py",
     "resp/lua/interpreter.py",
     "resp/lua/worker.py",
     "resp/scripting.py",
     "server/codecs/configuration.py",
+    "server/codecs/export.py",
     "server/codecs/gossip.py",
+    "server/codecs/regions.py",
 }
-"""Not on the path of a key. mypyc 2.4.1 also fails on the last one."""
+"""Not on the path of a key, or they hand whole batches to compiled files. mypyc 2.4.1 fails on gossip.py."""
 
 
 def is_compiled(path: Path) -> bool:
