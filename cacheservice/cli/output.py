@@ -90,9 +90,14 @@ def run(work: Awaitable[T], flag: str = "--target") -> T:
     try:
         return asyncio.run(awaited())
     except CacheServiceError as error:
-        message = f"{error.reason or 'UNKNOWN'}: {error.message}"
-        # Errors that the cluster itself reports belong to subclasses of Unavailable.
-        fail(f"{message}\n{_OTHER_TARGETS} {flag}." if type(error) is Unavailable else message)
+        fail(describe_error(error, flag))
+
+
+def describe_error(error: CacheServiceError, flag: str = "--target") -> str:
+    """Returns the reason and the message, with advice if no node responded."""
+    message = f"{error.reason or 'UNKNOWN'}: {error.message}"
+    # Errors that the cluster itself reports belong to subclasses of Unavailable.
+    return f"{message}\n{_OTHER_TARGETS} {flag}." if type(error) is Unavailable else message
 
 
 def split_targets(target: str, flag: str = "--target") -> list[str]:

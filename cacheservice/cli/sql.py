@@ -19,11 +19,20 @@ import typer
 from rich.markup import escape
 
 from cacheservice.cli.connecting import open_client, with_tls_flags
-from cacheservice.cli.output import DEFAULT_TARGET, Target, fail, pluralize, printable, run, split_targets
+from cacheservice.cli.output import (
+    DEFAULT_TARGET,
+    Target,
+    describe_error,
+    fail,
+    pluralize,
+    printable,
+    run,
+    split_targets,
+)
 from cacheservice.cli.tables import print_table
 from cacheservice.client import Client
 from cacheservice.client.values.keys import checked_keys
-from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.errors import CacheServiceError, InvalidArgument, Unavailable
 
 if TYPE_CHECKING:
     from cacheservice.client.sql import Report, Result, Session, Table
@@ -139,7 +148,8 @@ def _cell(value: object) -> object:
 
 
 def _message(error: CacheServiceError) -> str:
-    return "\n".join(map(printable, error.message.splitlines()))
+    message = describe_error(error) if isinstance(error, Unavailable) else error.message
+    return "\n".join(map(printable, message.splitlines()))
 
 
 def _warn(report: Report) -> None:
