@@ -195,6 +195,8 @@ def test_what_stores_look_up_is_no_read_even_if_many_talk_at_a_time(tmp_path: Pa
             caller.start()
         for caller in callers:
             caller.join()
+        # The last line of one thread may overtake those of the others.
+        wait_until(lambda: log.read_bytes().count(b"type=item_store") == 4 * 70, "all stores were logged")
         watched.execute([b"get end\r\n"])
         watched.stop(b"end")
     assert Counter(request.op for request in read_trace(log)) == {"get": 4 * 30 + 1, "set": 4 * 70}
@@ -210,6 +212,14 @@ def test_a_store_and_its_look_up_may_be_apart(tmp_path: Path) -> None:
     found = [(request.key, request.op) for request in read_trace(log)]
     assert len(found) == 1_802
     assert [(key, op) for key, op in found if key == "a"] == [("a", "get"), ("a", "set")]
+
+
+def test_each_store_hides_the_look_up_of_its_own_connection(tmp_path: Path) -> None:
+    line = "ts={0}.0 gid={0} type=item_get key=a status=found clsid=1 cfd={1} size=3\n".format
+    store = "ts={0}.0 gid={0} type=item_store key=a status=stored cmd=set ttl=0 cfd={1} size=3\n".format
+    log = tmp_path / "watch.log"
+    log.write_text("".join([line(1, 21), line(2, 22), line(3, 23), store(4, 21), store(5, 22)]))
+    assert [(request.op, request.time) for request in read_trace(log)] == [("get", 3), ("set", 4), ("set", 5)]
 
 
 def test_newer_versions_can_tell_deletions(tmp_path: Path) -> None:

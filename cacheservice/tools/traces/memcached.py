@@ -30,16 +30,17 @@ class _RequestBuffer:
 
     def __init__(self) -> None:
         self.requests: list[Request | None] = []
-        self._last_reads: dict[str, int] = {}
+        self._last_reads: dict[tuple[str, str], int] = {}
+        """Places in `requests`, by key and connection. The empty connection stands for any."""
 
-    def add(self, request: Request) -> None:
+    def add(self, request: Request, connection: str = "") -> None:
         if request.op == "get":
-            self._last_reads[request.key] = len(self.requests)
+            self._last_reads[request.key, connection] = self._last_reads[request.key, ""] = len(self.requests)
         self.requests.append(request)
 
-    def forget_read(self, key: str) -> None:
-        """Removes the last read of the key, if there is one."""
-        place = self._last_reads.pop(key, None)
+    def forget_read(self, key: str, connection: str) -> None:
+        """Removes the connection's last read of the key, if there is one."""
+        place = self._last_reads.pop((key, connection), None)
         if place is not None:
             self.requests[place] = None
 
@@ -82,13 +83,14 @@ def _read(fields: list[str], buffered: _RequestBuffer) -> None:
     if "%" in key:
         key = unquote(key, errors="backslashreplace")
     size = int(fields[-1][len("size=") :]) if fields[-1].startswith("size=") else None
+    connection = next((field for field in fields[-2:] if field.startswith("cfd=")), "")
     if kind == "type=item_get":
-        buffered.add(Request(key, size or None, 0.0, "get", time))
+        buffered.add(Request(key, size or None, 0.0, "get", time), connection)
     elif kind == "type=deleted":
-        buffered.forget_read(key)
+        buffered.forget_read(key, connection)
         buffered.add(Request(key, None, 0.0, "delete", time))
     elif fields[4] == "status=stored":
-        buffered.forget_read(key)
+        buffered.forget_read(key, connection)
         ttl = int(fields[6][len("ttl=") :])
         if ttl < _NEGATIVE:
             buffered.add(Request(key, size, ttl, "set", time))
