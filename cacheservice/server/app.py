@@ -305,7 +305,7 @@ class NodeServer:
         refusal = refusal or replicas.awaited(self._core.members, self._gossip.other_seeds())
         refusal = refusal or await reason_to_wait(self._settings, self._node, self._gossip)
         if refusal and refusal != self._health.reason:
-            _log.log(level, "not ready: %s", refusal)
+            _log.log(level, "not ready: %s%s", refusal, self._gossip.describe_seed_errors())
             self._admission.closed_because = refusal
         self._health.reason = refusal
         if refusal:

@@ -397,6 +397,7 @@ class Gossip:
                 self._own_seeds = {send.address, *self._own_seeds}.intersection(self._seeds.addresses)
             self._perform(self._handle_messages(response.cluster_id, sender, local, response.messages))
             self._refusals.accepted(send.address)
+            self._seed_errors.pop(send.address, None)
         except CallFailed as failure:
             self._not_delivered(send, from_call(*failure.status))
         except CacheServiceError as error:

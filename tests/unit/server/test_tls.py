@@ -26,6 +26,8 @@ from cacheservice.v1.cache_pb2 import GetRequest
 from tests.certificates import NAME, Authority, settings_of
 from tests.grpcio import open_channel
 from tests.unit.server.serving import address_of, started
+from tests.unit.server.test_refusals import joining
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -142,15 +144,23 @@ async def test_nodes_are_found_by_names_that_their_certificates_have(
 
 @pytest.mark.slow
 async def test_who_is_found_at_a_seed_is_to_have_its_name(
-    start: Start, authority: Authority, tmp_path: Path
+    stack: AsyncExitStack,
+    start: Start,
+    authority: Authority,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Whatever DNS says: the address alone proves nothing."""
     files = settings_of(authority.issue(tmp_path / "numbered", "127.0.0.1"))
     first = await start(node_id="n1", **files)
     seeds = (f"localhost:{first.port}",)
-    second = await start(node_id="n2", seeds=seeds, join_timeout_seconds=0.5, **files)
+    second, _ = await joining(stack, node_id="n2", seeds=seeds, **files)
+    await until(lambda: f"waits for {address_of(first)}," in caplog.text)
+    assert f"; {address_of(first)}: " in caplog.text
+    await until(lambda: "hostname" in second._gossip.describe_seed_errors().lower())
+    assert [member.node_id for member in second._gossip.members] == ["n2"]
     client = authority.issue(tmp_path / "client", "client")
-    async with Client(address_of(second), tls=client, timeout=20) as cache:
+    async with Client(address_of(first), tls=client, timeout=20) as cache:
         assert (await cache.set("k", b"v")).replicas == 1
 
 
