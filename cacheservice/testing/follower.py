@@ -16,10 +16,10 @@ class FollowerProcess:
     """Starts a follower, which logs to a file beside the mapping. As a context manager, kills it."""
 
     def __init__(self, url: str, mapping: Path, target: str, *flags: str) -> None:
-        self._port = free_port()
-        self.log = mapping.with_name(f"follower-{self._port}.log")
+        self.http_port = free_port()
+        self.log = mapping.with_name(f"follower-{self.http_port}.log")
         command = [sys.executable, "-m", "cacheservice", "follow", url, f"--mapping={mapping}", *flags]
-        command += [f"--target={target}", f"--http-listen=127.0.0.1:{self._port}"]
+        command += [f"--target={target}", f"--http-listen=127.0.0.1:{self.http_port}"]
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
 
@@ -38,7 +38,7 @@ class FollowerProcess:
 
     def get(self, path: str) -> tuple[int, str]:
         """Returns the status and the body of an HTTP request."""
-        connection = HTTPConnection("127.0.0.1", self._port, timeout=20)
+        connection = HTTPConnection("127.0.0.1", self.http_port, timeout=20)
         try:
             connection.request("GET", path)
             response = connection.getresponse()

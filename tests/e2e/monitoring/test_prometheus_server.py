@@ -29,38 +29,45 @@ from cacheservice import SyncClient, Tls
 from cacheservice.certificates import Certificates
 from cacheservice.errors import PermissionDenied, Unavailable
 from cacheservice.testing import NodeProcess, free_port, wait_until
+from cacheservice.testing.follower import FollowerProcess
+from cacheservice.testing.postgres import Postgres
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.certificates import NAME, Authority
+from tests.certificates import NAME, Authority, flags_of
 from tests.e2e.deploy.rendering import MONITORING
 from tests.e2e.monitoring.drawing import drawn, lines_of
+from tests.e2e.postgres.conftest import require_postgres
 from tests.programs import installed
 
 PATIENT = ("--forward-timeout-seconds", "20", "--replication-timeout-seconds", "20")
-ALERTS = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"][0]["rules"]
+RULE_FILES = sorted(MONITORING.glob("*alerts.yaml"))
+ALERTS = [rule for file in RULE_FILES for rule in yaml.safe_load(file.read_text())["groups"][0]["rules"]]
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 PANELS = {panel["title"]: [target["expr"] for target in panel["targets"]] for panel in DASHBOARD["panels"]}
 RULES = f"""
 nodes.certificates = ["{NAME}"]
 applications.shop = {{ certificates = ["shop.test"], read = [""], write = [""] }}
 applications.login = {{ certificates = ["login.test"], read = ["user:"], write = ["user:"] }}
+applications.follow = {{ certificates = ["follow.test"], read = [""], write = [""], invalidate = [""] }}
+regions.us.certificates = ["us.test"]
 """
 
 
 class Prometheus:
-    """Prometheus with the project's alerts, which scrapes the nodes each second."""
+    """Prometheus with the project's alerts, which scrapes the ports of each job each second."""
 
-    def __init__(self, folder: Path, ports: list[int]) -> None:
+    def __init__(self, folder: Path, jobs: dict[str, list[int]]) -> None:
         self._address = f"127.0.0.1:{free_port()}"
-        scrape = {
-            "job_name": "cacheservice",
-            "static_configs": [{"targets": [f"127.0.0.1:{port}" for port in ports]}],
-        }
+        self._targets = sum(map(len, jobs.values()))
+        scrapes = [
+            {"job_name": job, "static_configs": [{"targets": [f"127.0.0.1:{port}" for port in ports]}]}
+            for job, ports in jobs.items()
+        ]
         config = {
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-            "scrape_configs": [scrape],
-            "rule_files": [str(MONITORING / "alerts.yaml")],
+            "scrape_configs": scrapes,
+            "rule_files": list(map(str, RULE_FILES)),
         }
         (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
         command = [
@@ -87,7 +94,7 @@ class Prometheus:
 
     def is_up(self) -> bool:
         try:
-            return len(self.get("query", query="up == 1")["result"]) == 3
+            return len(self.get("query", query="up == 1")["result"]) == self._targets
         except OSError:
             return False
 
@@ -99,46 +106,79 @@ def authority() -> Authority:
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[dict[int, NodeProcess]]:
-    """Three nodes with an access file and snapshots, by their HTTP port."""
+    """Three nodes with an access file, snapshots and a peer region, by their HTTP port."""
     folder = tmp_path_factory.mktemp("nodes")
     (folder / "access.toml").write_text(RULES)
     tls = authority.issue(folder)
     common = ("--access-file", str(folder / "access.toml"), "--max-memory", "4MiB", *PATIENT)
     snapshots = ("--data-dir", str(folder / "data"), "--snapshot-seconds", "5")
-    journal = (
-        {"CACHESERVICE_NAMESPACES": '{"product": {"journal": "second"}}'}
-        if "SCREENSHOT" in os.environ
-        else {}
-    )
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    us_address = f"127.0.0.1:{free_port()}"
+    eu = region("eu", "us", us_address, authority.issue(folder / "eu", "eu.test"))
+    us = region("us", "eu", addresses[0], authority.issue(folder / "us", "us.test"))
+    peer = NodeProcess(
+        folder, "us", "--data-dir", str(folder / "us"), listen=us_address, tls=tls, variables=us
+    )
     made = {}
     for number, address in enumerate(addresses):
         port = free_port()
         flags = ("--seeds", ",".join(addresses), "--http-listen", f"127.0.0.1:{port}")
         made[port] = NodeProcess(
-            folder, f"n{number}", *flags, *common, *snapshots, listen=address, tls=tls, variables=journal
+            folder, f"n{number}", *flags, *common, *snapshots, listen=address, tls=tls, variables=eu
         )
-    for node in made.values():
-        node.wait_ready()
-    yield made
-    for node in made.values():
-        node.stop()
+    try:
+        for node in (*made.values(), peer):
+            node.wait_ready()
+        yield made
+    finally:
+        for node in (*made.values(), peer):
+            node.kill()
+
+
+def region(name: str, peer: str, address: str, tls: Tls) -> dict[str, str]:
+    """The variables of a node that copies its products to another region."""
+    link = {"address": address, "tls_ca": tls.ca, "tls_cert": tls.cert, "tls_key": tls.key}
+    journal = {"journal": "second"} if "SCREENSHOT" in os.environ else {}
+    return {
+        "CACHESERVICE_REGION": name,
+        "CACHESERVICE_REGIONS": json.dumps({peer: link}, default=str),
+        "CACHESERVICE_NAMESPACES": json.dumps({"product": {"regions": "copy", **journal}}),
+    }
+
+
+@pytest.fixture(scope="module")
+def follower(
+    nodes: dict[int, NodeProcess], tmp_path_factory: pytest.TempPathFactory, authority: Authority
+) -> Iterator[FollowerProcess]:
+    require_postgres()
+    mapping = tmp_path_factory.mktemp("follower") / "follow.toml"
+    mapping.write_text('tables.users.keys = ["user:{id}"]')
+    flags = flags_of(authority.issue(mapping.parent, "follow.test"))
+    with Postgres() as database:
+        database.sql("CREATE TABLE users (id int PRIMARY KEY)")
+        database.sql("CREATE PUBLICATION cacheservice FOR TABLE users")
+        with FollowerProcess(database.url, mapping, next(iter(nodes.values())).address, *flags) as made:
+            made.wait_ready()
+            yield made
 
 
 @pytest.fixture(scope="module")
 def prometheus(
-    nodes: dict[int, NodeProcess], tmp_path_factory: pytest.TempPathFactory, authority: Authority
+    nodes: dict[int, NodeProcess],
+    follower: FollowerProcess,
+    tmp_path_factory: pytest.TempPathFactory,
+    authority: Authority,
 ) -> Iterator[Prometheus]:
     """With a cluster that is in use all the time."""
     folder = tmp_path_factory.mktemp("prometheus")
-    made = Prometheus(folder, list(nodes))
+    made = Prometheus(folder, {"cacheservice": list(nodes), "follow": [follower.http_port]})
     shop, login = (authority.issue(folder / name, f"{name}.test") for name in ("shop", "login"))
     is_over = Event()
     address = next(iter(nodes.values())).address
     load = Thread(target=use, args=(address, shop, login, is_over))
     load.start()
     try:
-        wait_until(made.is_up, "Prometheus reaches all nodes")
+        wait_until(made.is_up, "Prometheus reaches all targets")
         yield made
     finally:
         is_over.set()
@@ -190,6 +230,13 @@ def has_numbers(prometheus: Prometheus, expression: str) -> bool:
 def test_each_panel_has_data(prometheus: Prometheus, title: str) -> None:
     for expression in PANELS[title]:
         wait_until(partial(has_numbers, prometheus, expression.removesuffix(" or vector(0)")), expression)
+
+
+def test_changes_reach_the_other_region(prometheus: Prometheus) -> None:
+    [states] = PANELS["State of other regions"]
+    streaming = f'{states} == 3 and on (cacheservice_region_state) {{cacheservice_region_state="streaming"}}'
+    for expression in (streaming, "cacheservice_region_sent_total > 0"):
+        wait_until(partial(has_numbers, prometheus, expression), expression)
 
 
 def test_legends_name_nodes_though_prometheus_knows_only_addresses(prometheus: Prometheus) -> None:
@@ -248,9 +295,7 @@ def test_each_alert_is_silent_and_asks_for_what_there_is(
 
 
 def test_promtool_accepts_alerts_and_metrics(nodes: dict[int, NodeProcess]) -> None:
-    subprocess.run(
-        [installed("promtool", "prometheus"), "check", "rules", MONITORING / "alerts.yaml"], check=True
-    )
+    subprocess.run([installed("promtool", "prometheus"), "check", "rules", *RULE_FILES], check=True)
     for port in nodes:
         with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=DEADLINE_SECONDS) as metrics:
             subprocess.run(

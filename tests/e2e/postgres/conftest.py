@@ -11,13 +11,17 @@ from cacheservice.testing.postgres import Postgres, programs
 from tests.e2e.processes import emptied_client
 
 
-@pytest.fixture(scope="package")
-def server() -> Iterator[Postgres]:
+def require_postgres() -> None:
     try:
         programs()
     except FileNotFoundError as error:
         if "CI" not in os.environ:
             pytest.skip(str(error))
+
+
+@pytest.fixture(scope="package")
+def server() -> Iterator[Postgres]:
+    require_postgres()
     # A transaction that turns synchronous_commit on is streamed, but invisible until its wait is cancelled.
     with Postgres(synchronous_standby_names="absent", synchronous_commit="local") as started:
         yield started
