@@ -221,7 +221,7 @@ topologySpreadConstraints:
 # Invalidates entries when their rows change in PostgreSQL (docs/guides/postgres.md).
 follow:
   enabled: false
-  # With one, the loss of its pod invalidates all mapped entries.
+  # With a single follower, the loss of its pod invalidates all mapped entries.
   replicas: 2
   # A Secret with postgres://USER:PASSWORD@HOST/DATABASE.
   urlSecret: {name: "", key: uri}
@@ -231,7 +231,7 @@ follow:
   filesSecret: ""
   # The client certificate for the nodes. By default the one that the chart issues.
   tlsSecret: ""
-  # Such as --max-wal=16GiB.
+  # Further flags of `cacheservice follow`, such as --max-wal=16GiB.
   extraArgs: []
   # Rules of a NetworkPolicy that lead to the database.
   egress:
