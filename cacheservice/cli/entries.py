@@ -314,7 +314,10 @@ def flush(
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
-    """Remove all entries on all nodes. The exit code is 1 if a node could not be reached."""
+    """Remove all entries on all nodes. The exit code is 1 if a node could not be reached.
+
+    Namespaces that are replicated to other regions are emptied there too.
+    """
 
     async def work() -> Invalidated:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:

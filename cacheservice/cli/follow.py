@@ -42,9 +42,15 @@ def follow(
     ],
     mapping: Annotated[Path, typer.Option(help="A TOML file that maps tables to keys and tags.")],
     publication: Annotated[str, typer.Option(help="The publication that has the tables.")] = "cacheservice",
-    check: Annotated[bool, typer.Option("--check", help="Print what is missing, and exit.")] = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Only print what the database lacks, and the SQL that adds it.")
+    ] = False,
     max_lag: Annotated[
-        float, typer.Option(parser=duration_parser(30, 3_600), help="Give up the slot at this lag.")
+        float,
+        typer.Option(
+            parser=duration_parser(30, 3_600),
+            help="Seconds of lag (30 to 3600) at which the replication slot is replaced, to free its WAL.",
+        ),
     ] = 60,
     max_wal: Annotated[
         int,
@@ -52,7 +58,7 @@ def follow(
             parser=_wal_size,
             metavar="SIZE",
             show_default="4GiB",
-            help="Give up a slot that retains more WAL.",
+            help="Retained WAL (at least 64MiB) at which the replication slot is replaced.",
         ),
     ] = 4 * 1024**3,
     http_listen: Annotated[

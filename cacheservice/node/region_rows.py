@@ -11,7 +11,7 @@ VALUE: Final = 0
 REMOVAL: Final = 1
 """Kind of row: a key was deleted, or written in an `invalidate` namespace."""
 TAG: Final = 2
-"""Kind of row: a tag was invalidated. Rows of this and the following kinds are held by all nodes."""
+"""Kind of row: a tag was invalidated. `kind < TAG` means the row of a key; all nodes hold the others."""
 PREFIX: Final = 3
 """Kind of row: a prefix was invalidated."""
 GAP: Final = 4
@@ -22,7 +22,10 @@ WARMING: Final = 5
 
 @mypyc_attr(acyclic=True)
 class Row:
-    """One change. It is never modified. `version`, `serial` and `known` have a meaning only in a cluster."""
+    """One change. It is never modified. `version`, `serial` and `known` have a meaning only in a cluster.
+
+    COMPARE, HOLD and TRIM requests reuse some fields for other numbers; see `outbox.messages.Action`.
+    """
 
     __slots__ = ("kind", "known", "name", "path", "serial", "stamp", "version", "written")
 
@@ -64,6 +67,7 @@ class Row:
         return [self.kind, self.name, self.stamp, self.written, self.path, *local]
 
     def reissued(self, serial: int, known: tuple[str, ...]) -> Row:
+        """Returns a copy for another node's outbox."""
         return Row(self.kind, self.name, self.stamp, self.written, self.path, self.version, serial, known)
 
     def is_same(self, other: Row) -> bool:

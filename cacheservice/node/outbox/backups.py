@@ -25,7 +25,7 @@ class _Copies:
 
 
 class Backups:
-    """Beyond `max_bytes`, all copies are given up for a gap."""
+    """The copies by primary. Beyond `max_bytes`, it drops them all, and records a gap for every region."""
 
     def __init__(self, outbox: Outbox, max_bytes: int) -> None:
         self.size = 0
@@ -50,6 +50,7 @@ class Backups:
             self._outbox.lose(self._outbox.peers)
 
     def trim(self, primary: str, acked_below: dict[str, int]) -> None:
+        """Drops the copies that all regions have. Each has the rows below its serial in `acked_below`."""
         copies = self._by_primary.get(primary)
         if copies is None:
             return

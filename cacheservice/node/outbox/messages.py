@@ -45,7 +45,10 @@ class Action(IntEnum):
     FILL = 4
     """Store pulled entries, where their keys have none."""
     HOLD = 5
-    """Let no value travel that these rows cover, for `serial` ms. Refuse gaps until they are repaired."""
+    """Let no value travel that these rows cover, for `serial` ms. Refuse gaps until they are repaired.
+
+    `version` identifies the hold, which a SHARE row with the same `version` ends.
+    """
     SHARE = 6
     """Add the rows to the outbox."""
     TRIM = 7
@@ -56,9 +59,12 @@ class Cursor(NamedTuple):
     """A position in the entries of a cluster, which are ordered by hotness and then by node."""
 
     part: int = 0
+    """An index into `warming.PARTS`."""
     node_id: str = ""
     position: int = 0
+    """Where `Store.walk` continues on that node."""
     offset: int = 0
+    """Number of that segment's sorted keys that are done."""
 
 
 @dataclass(frozen=True, slots=True)

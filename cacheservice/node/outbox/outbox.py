@@ -1,6 +1,7 @@
 """The rows that other regions lack, and for a while those that they have acknowledged.
 
-A node's outbox has the rows of the keys whose primary it is, and all rows of the other kinds.
+A node's outbox has the rows of the keys whose primary it is, and all rows of tags, prefixes, gaps and
+warming. Times are readings of `Clock.now_ms`, and sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ SLOT_BYTES: Final = 350
 PEER_BYTES: Final = 120
 """Approximate size of a slot's places in the queues of one region."""
 PENDING: Final = 1 << 60
-"""The time of an acknowledgement that has not come yet."""
+"""In `Slot.acked_at`: the acknowledgement has not come yet. It compares as later than any time."""
 UNNEEDED: Final = -PENDING
-"""The time of an acknowledgement that nobody waits for."""
+"""In `Slot.acked_at`: no acknowledgement is needed. It compares as earlier than any time."""
 
 
 @mypyc_attr(acyclic=True)
@@ -80,7 +81,7 @@ class Peer:
         self.status = PeerStatus(name)
 
     def queue(self, slot: Slot) -> None:
-        """Has the slot's row sent, unless the region has it."""
+        """Queues the slot's row for sending, unless the region has it."""
         if slot.acked_at[self.index] == PENDING and slot.row.kind != WARMING:
             (self.keys if slot.row.kind < TAG else self.others).add(slot)
 
@@ -96,7 +97,7 @@ class Outbox:
         self.by_name = {peer.name: peer for peer in self.peers}
         self.values: dict[str, Slot] = {}
         self.horizon = clock.now_ms()
-        """A value that was read until this time may have crossed a row that this node does not have."""
+        """Values read up to this time are refused: they may have crossed a row that this node lacks."""
         self.unshared: dict[Slot, None] = {}
         """The slots whose present state other nodes of this cluster need."""
         self.changed = Event()
@@ -138,9 +139,9 @@ class Outbox:
         if len(row.path) > 1:
             slot.earlier, slot.floor = None, row.version
         self.size += slot.size
-        is_addressed = row.kind >= GAP and len(row.path) == 1
+        is_for_one_region = row.kind >= GAP and len(row.path) == 1
         for peer in self.peers:
-            if is_addressed and peer.name != row.name:
+            if is_for_one_region and peer.name != row.name:
                 self._release(peer, slot, UNNEEDED)
             elif peer.name in row.path or peer.name in row.known:
                 self._release(peer, slot, now)
@@ -194,6 +195,7 @@ class Outbox:
         return tuple([peer.name for peer in self.peers if UNNEEDED < slot.acked_at[peer.index] < PENDING])
 
     def share(self, slot: Slot) -> None:
+        """Marks the slot for `Custody`, which copies it to the other nodes that must hold it."""
         self.unshared[slot] = None
         self.changed.set()
 

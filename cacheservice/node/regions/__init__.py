@@ -1,4 +1,4 @@
-"""Asynchronous replication between clusters; see docs/design/regions.md.
+"""Asynchronous replication between clusters; docs/design/regions.md has the rules and defines the words.
 
 A write passes these modules in turn:
 
@@ -9,5 +9,5 @@ A write passes these modules in turn:
     arrival           decides conflicts, and changes the entries
     custody           tells the replicas at the origin to drop their copies
 
-Tags, prefixes and gaps take the way through `fences`. `comparison` and `warming` repair a gap.
+Tags, prefixes and gaps pass through `fences`. `comparison` and `warming` repair a gap.
 """

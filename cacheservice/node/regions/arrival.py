@@ -71,6 +71,7 @@ class Arrival:
         self._path: tuple[str, ...] = ()
 
     def apply(self, rows: Sequence[Row], entries: Sequence[Change], is_fill: bool) -> None:
+        """Changes the shard; the caller commits `changes`. `is_fill`: the entries come from warming."""
         values = {change.key: change.packed for change in entries}
         mismatched = 0
         for position, row in enumerate(rows):

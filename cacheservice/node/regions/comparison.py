@@ -84,7 +84,7 @@ class Comparison:
     def request(self, gap: Row) -> bool:
         """Begins the comparison for a gap, unless it has begun in this term. Returns whether it is done.
 
-        That of an earlier gap ends first. If each overflow restarted it, it might never reach the last keys.
+        A running comparison ends first. If each new gap restarted it, it might never reach the last keys.
         """
         name, now, current = (gap.path[0], gap.name), self._clock.now_ms(), self._ownership.configuration
         job = self._jobs.get(name)

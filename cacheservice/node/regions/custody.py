@@ -48,7 +48,7 @@ class Custody:
         has_offers: Callable[[], bool],
         on_progress: Callable[[], None],
     ) -> None:
-        """`has_offers` returns `Reconciliation.is_pending`."""
+        """`has_offers`: whether this node still has writes from the losing side of a partition to merge."""
         self.backups = Backups(outbox, backup_bytes)
         self._shard = shard
         self._clock = clock
@@ -155,6 +155,7 @@ class Custody:
         return any(replica not in holders.in_sync for replica in holders.replicas)
 
     def _adopt(self, row: Row) -> None:
+        """Takes over the row of a key whose primary this node now is, unless it has a later one."""
         shard, outbox = self._shard, self._outbox
         self._ownership.drop_stale((row.name,))
         if (slot := outbox.slot_of(row)) is not None:
@@ -168,6 +169,7 @@ class Custody:
             outbox.share(slot)
 
     def _merge(self, row: Row) -> None:
+        """Merges another member's copy of a row that all members hold. The higher stamp wins."""
         outbox, now = self._outbox, self._clock.now_ms()
         self._shard.version_above(row.stamp)
         was_held = row.kind < GAP and outbox.end_hold(row.kind, row.name, row.version)
@@ -201,6 +203,7 @@ class Custody:
             self._reminded_at = now
 
     async def _hand_over(self) -> None:
+        """Sends the strays to their primaries. A row whose key has no primary is lost."""
         while (strays := self._strays) and self._ownership.is_serving():
             rows = strays[:BATCH_ROWS]
             owned = [row for row in rows if self._ownership.holders(row.name).primary]
@@ -211,6 +214,7 @@ class Custody:
             del strays[:BATCH_ROWS]  # A new term makes a new list, in which they remain.
 
     async def _publish_gaps(self) -> None:
+        """Turns the losses that this node has noticed into GAP rows on all members."""
         outbox = self._outbox
         for peer in outbox.peers:
             if (losses := peer.losses) and not self._has_offers():

@@ -41,7 +41,7 @@ class RegionFences:
         invalidations: Invalidations,
         refill: Callable[[str], None],
     ) -> None:
-        """`refill` is `Warming.begin`."""
+        """`refill` starts warming from the named region, after a gap."""
         self._shard = shard
         self._clock = clock
         self._outbox = outbox

@@ -62,7 +62,7 @@ class Regions:
         invalidations: Invalidations,
         has_offers: Callable[[], bool],
     ) -> None:
-        """`has_offers` returns `Reconciliation.is_pending`."""
+        """`has_offers` is passed to `Custody`."""
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
@@ -201,7 +201,7 @@ class Regions:
         return is_for_all
 
     def _admit_regions(self, named: set[str]) -> None:
-        """Each name takes tables, gaps and comparisons, which no other limit covers."""
+        """Limits the names of unlisted regions, because each takes memory that no other limit covers."""
         unlisted = self._unlisted | named.difference(self.outbox.by_name, self.outbox.here)
         if len(unlisted) > MAX_UNLISTED:
             bound = f"of at most {MAX_UNLISTED} regions that the setting regions does not list"

@@ -71,7 +71,7 @@ class Sender:
                 await asyncio.sleep(0 if queue.slots else self._spacing_seconds())
 
     def _spacing_seconds(self) -> float:
-        """Returns the pause after a batch that has emptied the queue. It adds at most as much to the lag."""
+        """Returns the pause after a batch that has emptied the queue. It adds to the next rows' lag."""
         share = self._round_trip_ms / 1_000 / BATCHES_PER_ROUND_TRIP
         return min(MAX_SPACING_SECONDS, max(MIN_SPACING_SECONDS, share))
 

@@ -55,6 +55,7 @@ class Warming:
         self._cursors: dict[str, tuple[Row, Cursor]] = {}
 
     def begin(self, region: str) -> None:
+        """Asks the leader to pull from the region, from the start even if it is pulling already."""
         if self._bytes_per_second and RegionMode.COPY in self._shard.namespaces.region_modes():
             outbox, stamp = self._outbox, self._shard.next_version()
             outbox.share(outbox.add(Row(WARMING, region, stamp, stamp, outbox.here), self._clock.now_ms()))

@@ -2,7 +2,7 @@
 
 These are the remote markers of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013). Markers do not
 travel. Each holder notes when it learned of a change, on its own monotonic clock, and assumes a change at the
-last moment at which it could have missed one.
+last moment at which it could have missed one. All times are readings of `Clock.now_ms`.
 """
 
 from __future__ import annotations

@@ -35,7 +35,10 @@ _TIMEOUTS: Final = ("wal_sender", "idle_session", "idle_in_transaction_session",
 
 
 def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
-    """Parses a libpq URL or connection string. The ValueError never quotes it, unlike libpq's errors."""
+    """Parses a libpq URL or connection string. The ValueError never quotes it, unlike libpq's errors.
+
+    After `timeout` seconds without progress, the server ends the statement or the connection.
+    """
     invalid = ValueError("expected postgres://USER@HOST:PORT/DATABASE; percent-encode any other @, / and %")
     try:
         given = parse_dsn(url)

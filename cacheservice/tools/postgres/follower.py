@@ -61,7 +61,7 @@ FAILURES: Final = (psycopg2.Error, CacheServiceError, CannotFollow)
 
 
 class Follower:
-    """Raises ValueError for an invalid URL."""
+    """Checks a database, and starts a new Session after each failure. An invalid URL raises ValueError."""
 
     def __init__(self, url: str, config: Config, cache: Invalidator, status: Status) -> None:
         self._parameters = connection_parameters(url, config.max_lag)
@@ -152,6 +152,7 @@ class Session:
         cache.deadline = time.monotonic() + config.max_lag
 
     def step(self) -> None:
+        """Reads from the stream once, and invalidates what is visible. Raises one of FAILURES."""
         if time.monotonic() >= self._next_tick:
             self._tick()
             self._next_tick = time.monotonic() + self._config.interval
