@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+FOLLOWER_NAMESPACE: Final = "cacheservice-follow"
+"""Holds the checkpoints of `cacheservice follow`, which are true only for the cluster that has them."""
+
 
 def namespace_of(key: str) -> str:
     """Returns the part of the key before its first colon; "" if it has no colon."""

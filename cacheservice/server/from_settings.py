@@ -6,6 +6,7 @@ import logging
 import ssl
 from collections.abc import Callable, Sequence
 
+from cacheservice.namespace import FOLLOWER_NAMESPACE
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.outbox.messages import RegionsConfig
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
@@ -99,10 +100,10 @@ def namespaces_of(settings: Settings) -> Namespaces:
     default = NamespaceSettings.model_construct(
         regions=settings.regions_default, **{name: getattr(settings, name) for name in names}
     )
-    return Namespaces(
-        _policy(default, settings),
-        {name: _policy(namespace, settings) for name, namespace in settings.namespaces.items()},
-    )
+    by_name = {name: _policy(namespace, settings) for name, namespace in settings.namespaces.items()}
+    if settings.regions_default != "local":
+        by_name.setdefault(FOLLOWER_NAMESPACE, NamespacePolicy(regions=RegionMode.LOCAL))
+    return Namespaces(_policy(default, settings), by_name)
 
 
 def log_strict_requirements(settings: Settings) -> None:

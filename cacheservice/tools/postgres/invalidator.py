@@ -13,11 +13,12 @@ from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.limits import MAX_BATCH, MAX_INVALIDATED_TAGS
 from cacheservice.names import RESERVED
+from cacheservice.namespace import FOLLOWER_NAMESPACE
 from cacheservice.tools.postgres.mapping import Table
 from cacheservice.tools.postgres.status import REASONS, Status
 from cacheservice.tools.postgres.transactions import Names
 
-CHECKPOINT_PREFIX: Final = "cacheservice-follow:"
+CHECKPOINT_PREFIX: Final = f"{FOLLOWER_NAMESPACE}:"
 _CONCURRENT_CALLS: Final = 32
 _RETRY_SECONDS: Final = 0.25
 

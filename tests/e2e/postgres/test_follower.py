@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cacheservice import Client, SyncClient
-from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.testing import NodeProcess, ProcessRegions, wait_until
 from cacheservice.testing.postgres import Postgres
 from cacheservice.tools.postgres.database import Stream, connection_parameters
 from cacheservice.tools.postgres.follower import Config, Follower
@@ -353,3 +353,22 @@ def test_an_open_transaction_cannot_make_the_slot_fill_the_disk(database: Postgr
         database.sql("CREATE TABLE t AS SELECT generate_series(1, 10000)")
         wait_until(lambda: slot not in database.sql(SLOTS), "the slot to be dropped")
     follower.catch_up()
+
+
+def test_a_follower_in_another_region_closes_no_gap(database: Postgres) -> None:
+    config = Config(parse_mapping(USERS), interval=0.05)
+    local = {"user": {"regions": "local"}}
+    with (
+        ProcessRegions(["eu", "us"], cluster_id="same", regions_default="copy", namespaces=local) as regions,
+        SyncClient(regions["eu"].addresses, timeout=30) as eu,
+        SyncClient(regions["us"].addresses, timeout=30) as us,
+        closing(Running(database.url, regions["us"].addresses[0], config)) as distant,
+    ):
+        eu.set("user:1", b"old")
+        database.sql("INSERT INTO users VALUES (1, 7)")
+        distant.catch_up()
+        us.set("marker", b"1")
+        wait_until(lambda: eu.get("marker"), "the regions to be in contact")
+        with closing(Running(database.url, regions["eu"].addresses[0], config)) as nearby:
+            nearby.catch_up()
+        assert eu.get("user:1") is None
