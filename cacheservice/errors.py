@@ -29,6 +29,7 @@
     │   ├── WrongOwner          nodes disagree on the primary, and the hop limit is used up
     │   ├── TooFewReplicas      fewer nodes than min_replicas store the entry
     │   ├── TooFewMembers       the ring has fewer nodes than min_members, so writes are refused
+    │   ├── EntriesLost         an export is incomplete, because all copies of some entries are gone
     │   ├── OutcomeUnknown      the operation may have been executed, but there was no response
     │   └── NotReady            the node is starting, stopping or cut off; another one can serve
     ├── DeadlineExceeded        the timeout has passed
@@ -273,6 +274,12 @@ class TooFewMembers(Unavailable):
     """Writes are refused because the ring has fewer nodes than the setting min_members."""
 
     reason = "TOO_FEW_MEMBERS"
+
+
+class EntriesLost(Unavailable):
+    """All copies of some entries were lost during an export. It cannot continue, but a new one may work."""
+
+    reason = "ENTRIES_LOST"
 
 
 class OutcomeUnknown(Unavailable):

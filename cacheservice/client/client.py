@@ -289,13 +289,14 @@ class Client(Commands[Value]):
         """Returns the entries under `prefix` as a table for `sql`, Polars or pandas, without calling a node.
 
         The options are `columns`, `kind`, `format`, `on_misfit` and `partial`; see docs/guides/sql.md.
-        Raises ImportError without the extra `sql`.
+        Raises InvalidArgument for an invalid option, and ImportError without the extra `sql`.
         """
         from cacheservice.client.sql import Table
 
         targets, _, _, tls, _ = self._options
         routing: Routing = "direct" if self._is_direct else "proxy"
-        connect = partial(Client, targets, routing=routing, timeout=self._timeout, telemetry=False, tls=tls)
+        new = partial(Client, targets, routing=routing, timeout=self._timeout, telemetry=False, tls=tls)
+        connect = partial(with_members, new, self.nodes.members)
         if (codec := self._values.codec) is None:
             return Table(connect, None, prefix, **options)
         return Table(connect, "msgpack" if isinstance(codec, MsgspecCodec) else "json", prefix, **options)
@@ -313,8 +314,8 @@ class Client(Commands[Value]):
 
         The query can read quoted prefixes that end in a colon, `entries`, files, and `tables`: results of
         `table`, or data frames, by name. `timeout` does not limit the whole query. Raises InvalidArgument
-        if DuckDB refuses the query, UndecodableValue if a value does not fit its column, and Unavailable if a
-        part of the cluster cannot be read.
+        if DuckDB refuses the query, ResourceExhausted if it runs out of memory, UndecodableValue if a value
+        does not fit its column, and Unavailable if a part of the cluster cannot be read.
         """
 
         def open_session() -> Session:
@@ -883,4 +884,13 @@ def _copy(kind: type[Client[Any]], options: dict[str, Any]) -> Client[Any]:
         setattr(client, name, value)
     client._loop, client._unsaved = None, UnsavedValues()
     client._reset()
+    return client
+
+
+def with_members(new: Callable[[], Client[T]], members: tuple[Sequence[str], str] | None) -> Client[T]:
+    """Creates a client that knows another one's `Nodes.members`, because their targets may be down by now."""
+    client = new()
+    if members is not None:
+        client.nodes.set_members(*members)
+        client._watch.cluster_id = members[1]
     return client

@@ -10,7 +10,13 @@ from contextlib import suppress
 import pytest
 
 from cacheservice.client.export import ALL_KEYS, Export, Partition, export_request
-from cacheservice.errors import CacheServiceError, NoOwnerReachable, NotReady, Overloaded
+from cacheservice.errors import (
+    CacheServiceError,
+    EntriesLost,
+    NotReady,
+    Overloaded,
+    Unavailable,
+)
 from cacheservice.node.export import exporter
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Set
@@ -53,13 +59,13 @@ def export_of(world: World, partition: Partition = ALL_KEYS, *, partial: bool = 
             outcome = None if call.cancelled() else call.result()
             if isinstance(outcome, ExportResponse) and world.rng.random() < 0.8:
                 return outcome
-            if isinstance(outcome, NoOwnerReachable | Overloaded):
+            if isinstance(outcome, EntriesLost | Overloaded):
                 raise outcome
 
     async def attempt(node: Node, request: ExportRequest) -> ExportResponse | CacheServiceError:
         try:
             return await service(node).page(request, 10_000)
-        except (NotReady, NoOwnerReachable, Overloaded) as error:
+        except (NotReady, EntriesLost, Overloaded) as error:
             return error
 
     return Export(fetch, export_request("", ["key"], partition, (), partial=partial))
@@ -128,7 +134,7 @@ def test_the_loss_of_all_holders_is_reported(has_settled: bool) -> None:
         rows += sum([batch.rows async for batch in partial])
         assert len(KEYS) / 2 < rows < len(KEYS)
         assert not partial.is_complete
-        with pytest.raises(NoOwnerReachable, match="the export"):
+        with pytest.raises(Unavailable, match="the export"):
             _ = [batch async for batch in whole]
         await world.until_whole(90)
         assert [batch async for batch in export_of(world)]

@@ -16,6 +16,7 @@ from cacheservice.client.cluster.dictionaries import dictionaries_header
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
+    EntriesLost,
     NoOwnerReachable,
     NotReady,
     OutcomeUnknown,
@@ -39,7 +40,7 @@ NO_RESPONSE = (Unavailable, DeadlineExceeded)
 """The exact types of errors after which a call may have been executed."""
 CUT_OFF = (NotReady, NoOwnerReachable)
 """The errors of a node that may be cut off from the rest of the cluster."""
-_FINAL = (OutcomeUnknown, TooFewReplicas)
+_FINAL = (OutcomeUnknown, TooFewReplicas, EntriesLost)
 """Errors that come from the key's primary, so that a retry through another node cannot help."""
 
 Response = TypeVar("Response")
@@ -83,6 +84,8 @@ class Nodes:
         """The addresses that belong or belonged to a member, as opposed to a load balancer."""
         self._departed: set[str] = set()
         """The targets that are no longer members."""
+        self.members: tuple[Sequence[str], str] | None = None
+        """The latest arguments of `set_members`."""
         self._cluster_header = b""
         """The header with the expected cluster id, so that nodes of other clusters refuse calls."""
         self._turn = 0
@@ -97,6 +100,7 @@ class Nodes:
 
         The targets are kept, because the members' own addresses may not be reachable from here.
         """
+        self.members = members, cluster_id
         self.addresses = list(dict.fromkeys([*members, *self.targets]))
         wanted = set(self.addresses)
         self._member_addresses = self._member_addresses.union(members) & wanted
@@ -136,6 +140,7 @@ class Nodes:
         deadline = self.time() + timeout
         untried = self._attempt_order(self.time(), first)
         rounds = 0
+        cause: NoOwnerReachable | None = None
         while True:
             address = untried.pop(0)
             left = deadline - self.time()
@@ -164,8 +169,10 @@ class Nodes:
             if no_response and maybe_executed and not idempotent:
                 raise outcome_unknown(address, error)
             is_final = not isinstance(error, Unavailable | DeadlineExceeded) or isinstance(error, _FINAL)
+            if isinstance(error, NoOwnerReachable):
+                cause = error  # It says more than the failure to connect to one of those owners.
             if is_final or not untried or self.time() >= deadline:
-                raise error
+                raise cause if cause and no_response and not maybe_executed else error
 
     async def write(
         self,

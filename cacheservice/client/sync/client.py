@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overlo
 from weakref import WeakMethod, finalize
 
 from cacheservice.certificates import Tls
-from cacheservice.client.client import Client, Routing
+from cacheservice.client.client import Client, Routing, with_members
 from cacheservice.client.collections.collection import Member
 from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import ValueList
@@ -498,7 +498,9 @@ class SyncClient(Generic[Value]):
 
     def table(self, prefix: str, **options: Unpack[TableOptions]) -> Table:
         """Returns the entries under `prefix` as a table, without calling a node; see `Client.table`."""
-        return self._new_client(codec=self._values.codec, telemetry=False).table(prefix, **options)
+        new = partial(self._new_client, codec=self._values.codec, telemetry=False)
+        nodes = background._client.nodes if (background := self._background) else self._commands.nodes
+        return with_members(new, nodes.members or self._commands.nodes.members).table(prefix, **options)
 
     def sql(
         self,

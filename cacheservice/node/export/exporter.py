@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
-from cacheservice.errors import NoOwnerReachable, NotReady, Overloaded
+from cacheservice.errors import EntriesLost, NotReady, Overloaded
 from cacheservice.node.cluster.ownership import Holders, Ownership
 from cacheservice.node.export.columns import PageWriter
 from cacheservice.node.export.index import KeyIndex, bound_at, point_of
@@ -103,7 +103,7 @@ class Exporter:
     async def fill(self, cursor: Cursor, page: PageWriter) -> None:
         """Adds entries to the page, and advances the cursor. After an error, both must be discarded.
 
-        Raises NoOwnerReachable if entries are lost, Overloaded if there are too many exports, and NotReady
+        Raises EntriesLost if entries are lost, Overloaded if there are too many exports, and NotReady
         if a later attempt or another node may succeed.
         """
         async with self._turn:
@@ -217,8 +217,8 @@ def _miss(cursor: Cursor, error: Exception) -> None:
     cursor.is_incomplete = True
 
 
-def _lost() -> NoOwnerReachable:
-    return NoOwnerReachable(
+def _lost() -> EntriesLost:
+    return EntriesLost(
         "the export is incomplete: all nodes that held some of the entries were lost; start it again once "
         "the cluster has settled, or allow partial results"
     )

@@ -21,6 +21,7 @@ from cacheservice.errors import (
     CacheServiceError,
     ClusterIdMismatch,
     DeadlineExceeded,
+    EntriesLost,
     NodeIdMismatch,
     NotReady,
     Unavailable,
@@ -139,7 +140,7 @@ def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
             return PeerUnreachable(node_id, "no answer in time", maybe_executed=was_sent)
         case NotReady() | ClusterIdMismatch() | NodeIdMismatch():
             return PeerUnreachable(node_id, error.message, maybe_executed=False)
-        case Unavailable() | DeadlineExceeded():
+        case Unavailable() | DeadlineExceeded() if not isinstance(error, EntriesLost):
             return PeerUnreachable(node_id, error.message, maybe_executed=True)
         case _:
             return error
