@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 import tomllib
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from enum import StrEnum
 from functools import partial
 from importlib import import_module
@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.markup import escape
+from rich.cells import cell_len
 
 from cacheservice.cli.connecting import open_client, with_tls_flags
 from cacheservice.cli.output import (
@@ -29,7 +29,6 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
-from cacheservice.cli.tables import print_table
 from cacheservice.client import Client
 from cacheservice.client.values.keys import checked_keys
 from cacheservice.errors import CacheServiceError, InvalidArgument, Unavailable
@@ -38,7 +37,9 @@ if TYPE_CHECKING:
     from cacheservice.client.sql import Report, Result, Session, Table
 
 _SHOWN_ROWS = 1_000
+_PADDED_WIDTH = 80
 _KEYS_PER_CALL = 1_000
+_NUMBER = re.compile(r"-?\d[\d.e+-]*|NULL")
 
 
 class Output(StrEnum):
@@ -70,11 +71,11 @@ def sql(
 ) -> None:
     """Query entries with DuckDB's SQL.
 
-    A quoted prefix that ends in a colon, such as "user:", is a table of its JSON values. The table `entries`
-    has the metadata of all entries.
+    A quoted prefix that ends in a colon, such as "user:", is a table of its JSON values or its collections.
+    The table `entries` has the metadata of all entries.
     """
     try:
-        from cacheservice.client.sql import Session
+        from cacheservice.client.sql.session import Session, split_statements
     except ImportError as error:
         fail(str(error), code=2)
     if query is None and (invalidate or output is Output.PARQUET):
@@ -89,8 +90,12 @@ def sql(
                 _prompt(session, output)
             elif query is not None and invalidate:
                 _invalidate(cache, session.run(query), yes)
+            elif query is not None:
+                _print(session, query, output)
             else:
-                _print(session, sys.stdin.read() if query is None else query, output)
+                statements, rest = split_statements(sys.stdin.read())
+                for statement in filter(None, [*statements, rest]):
+                    _print(session, statement, output)
         except CacheServiceError as error:
             fail(_message(error), code=2 if isinstance(error, InvalidArgument) else 1)
 
@@ -103,15 +108,22 @@ def _read_tables(path: Path, table: Callable[..., Table]) -> dict[str, Table]:
 
 
 def _prompt(session: Session, output: Output) -> None:
+    from cacheservice.client.sql.session import split_statements
+
     with suppress(ImportError):
         import_module("readline")
     print("End a query with a semicolon. Ctrl-C cancels it, and Ctrl-D exits.", file=sys.stderr)
     while True:
         try:
-            query = ""
-            while not query.rstrip().endswith(";"):
-                query += input("...> " if query.strip() else "sql> ") + "\n"
-            _print(session, query, output)
+            if (line := input("sql> ")).strip(" ;").lower() in ("exit", "quit", "\\q"):
+                return
+            while True:
+                statements, rest = split_statements(line)
+                for statement in statements:
+                    _print(session, statement, output)
+                if not rest:
+                    break
+                line = f"{rest}\n{input('...> ')}"
         except CacheServiceError as error:
             print(f"error: {_message(error)}", file=sys.stderr)
         except KeyboardInterrupt:
@@ -121,30 +133,39 @@ def _prompt(session: Session, output: Output) -> None:
 
 
 def _print(session: Session, query: str, output: Output) -> None:
+    from cacheservice.client.sql.fetching import first_rows_as_text, to_file
+
     if output is Output.TABLE:
-        result = session.run(query)
-        rows = replace(result, arrow=result.arrow[:_SHOWN_ROWS]).rows()
-        header = [escape(printable(name)) for name in result.columns]
-        print_table(header, (list(map(_cell, row)) for row in rows))
-        if more := len(result.arrow) - len(rows):
-            print(f"and {pluralize(more, 'more row')}; other formats print all", file=sys.stderr)
+        result = session.run(query, fetch=partial(first_rows_as_text, _SHOWN_ROWS + 1))
+        _print_table(result.columns, result.rows()[:_SHOWN_ROWS])
+        if len(result.arrow) > _SHOWN_ROWS:
+            print(f"these are the first {_SHOWN_ROWS:,} rows; other formats print all", file=sys.stderr)
     else:
         # Through a file, so that a query that fails halfway prints nothing.
         with TemporaryDirectory() as folder:
             path = Path(folder, "result")
             path.touch()
-            quoted = str(path).replace("'", "''")
-            result = session.run(query, copy_to=f"'{quoted}' (FORMAT {output})")
+            result = session.run(query, fetch=partial(to_file, path, output))
             with path.open("rb") as file:
                 shutil.copyfileobj(file, sys.stdout.buffer)
             sys.stdout.flush()
     _warn(result.report)
 
 
-def _cell(value: object) -> object:
-    if isinstance(value, bool):
-        return str(value).lower()
-    return "NULL" if value is None else value
+def _print_table(names: list[str], rows: list[tuple[str | None, ...]]) -> None:
+    """Unlike the tables of other commands, it never drops text or columns at the edge of a terminal."""
+    if names == ["explain_key", "explain_value"]:
+        names, rows = ["plan"], [(line,) for _, plan in rows for line in str(plan).splitlines()]
+    for row in zip(*map(_aligned, zip(names, *rows, strict=True)), strict=True):
+        print("  ".join(row).rstrip())
+
+
+def _aligned(column: tuple[str | None, ...]) -> list[str]:
+    """Pads a name and its values to one width. Numbers are aligned right."""
+    cells = ["NULL" if cell is None else printable(cell) for cell in column]
+    width = min(_PADDED_WIDTH, max(map(cell_len, cells)))
+    pad = str.rjust if all(map(_NUMBER.fullmatch, cells[1:])) else str.ljust
+    return [pad(cell, width + len(cell) - cell_len(cell)) for cell in cells]
 
 
 def _message(error: CacheServiceError) -> str:
@@ -162,6 +183,8 @@ def _warn(report: Report) -> None:
 
 def _invalidate(cache: Client, result: Result, is_confirmed: bool) -> None:
     _warn(result.report)
+    if not result.report.is_complete:  # With NOT IN, for instance, missing rows add keys.
+        fail("nothing was deleted: a partial result can have wrong keys")
     if result.columns.count("key") != 1 or result.arrow["key"].type != "string":
         fail("--invalidate needs a result with one VARCHAR column named key", code=2)
     keys = checked_keys(result.arrow["key"].drop_null().to_pylist())

@@ -21,11 +21,12 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+import redis
 from typer.testing import CliRunner
 
 from cacheservice import Client, JsonCodec, MsgspecCodec, SyncClient
 from cacheservice.cli.main import app
-from cacheservice.errors import InvalidArgument, Unavailable, UndecodableValue
+from cacheservice.errors import EntriesLost, InvalidArgument, Unavailable, UndecodableValue
 from cacheservice.testing import ProcessCluster, wait_until
 
 duckdb = pytest.importorskip("duckdb")
@@ -33,7 +34,7 @@ duckdb = pytest.importorskip("duckdb")
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[ProcessCluster]:
-    with ProcessCluster(1) as cluster:
+    with ProcessCluster(1, redis_listen="127.0.0.1:0") as cluster:
         yield cluster
 
 
@@ -110,13 +111,37 @@ def test_misfits_are_named_or_counted(
 
 
 def test_inference_changes_no_value(cache: SyncClient) -> None:
-    first = {"ID": 1, "big": 1, "day": "2020-01-01", "id": 1, "key": None, "mixed": 1, "wide": 0.5}
-    last = {"ID": 19.99, "big": 2**70, "day": "epoch", "id": 2, "key": True, "mixed": "1", "wide": 2**60 + 1}
+    first = {"ID": 1, "big": 1, "day": "2020-01-01", "id": 1, "key": None, "mixed": True}
+    last = {"ID": 19.99, "big": 2**70, "day": "epoch", "id": 2, "key": True, "mixed": "1"}
     prefix = stored(cache.with_codec(JsonCodec()), last | {'z"': 3}, *[first] * 21_000)
     result = cache.sql(f'FROM "{prefix}" ORDER BY key LIMIT 1')
-    assert result.columns == ["key", "ID", "big", "day", "id_", "key_", "mixed", "wide", 'z"']
-    assert result.rows() == [(f"{prefix}0", 19.99, 2**70, "epoch", 2, True, '"1"', str(2**60 + 1), 3)]
+    assert result.columns == ["key", "ID_", "big", "day", "id__", "key_", "mixed", 'z"']
+    assert result.rows() == [(f"{prefix}0", 19.99, 2**70, "epoch", 2, True, '"1"', 3)]
     cache.invalidate_prefix(prefix)
+
+
+@pytest.mark.parametrize("odd", [b'"n/a"', b"%d" % (2**60 + 1)])
+def test_one_odd_value_does_not_make_comparisons_round(cache: SyncClient, odd: bytes) -> None:
+    prefix = stored(cache, b"19.99", odd)
+    with pytest.raises(UndecodableValue, match=f"{prefix}1"):
+        cache.sql(f'FROM "{prefix}" WHERE value >= 20')
+
+
+def test_members_from_redis_clients_keep_their_bytes(node: ProcessCluster, cache: SyncClient) -> None:
+    members = [b"", b"\0", b"\xc1CS=x", b"\xff"]
+    with redis.Redis.from_url(node.redis_urls[0]) as client:
+        client.sadd("raw:1", *members)
+        client.zadd("raw:2", {b"\x81\xa1a\x07": 1})
+    assert contents(cache, "raw:", kind="set", columns="BLOB") == list(zip(members))
+    assert contents(cache, "raw:", kind="sorted_set", format="msgpack") == [(1, 7)]
+
+
+def test_a_prefix_of_collections_is_not_an_empty_table(cache: SyncClient) -> None:
+    cache.hash("only:1").set({"n": b"1"})
+    assert cache.sql('FROM "only:"').rows() == [("only:1", "1")]
+    cache.list("only:2").push(b"a")
+    with pytest.raises(InvalidArgument, match="has the kinds"):
+        cache.sql('FROM "only:"')
 
 
 @dataclass
@@ -224,10 +249,41 @@ def test_command_line(cache: SyncClient, tmp_path: Path) -> None:
     assert {entry.key[-1] for entry in cache.scan(prefix)} == {"0", "2"}
 
 
+def run_command(target: str, *arguments: str, stdin: str = "") -> Any:
+    return CliRunner().invoke(app, ["sql", "--target", target, *arguments], stdin, catch_exceptions=False)
+
+
+def test_output_keeps_values(cache: SyncClient, tmp_path: Path) -> None:
+    parquet = run_command(cache.target, f"SELECT sum({2**53 + 1})", "--format", "parquet")
+    (file := tmp_path / "a.parquet").write_bytes(parquet.stdout_bytes)
+    assert cache.sql(f"FROM '{file}'").rows() == [(2**53 + 1,)]
+    assert run_command(cache.target, "SELECT [sum(1)]", "--format", "parquet").exit_code == 2
+    table = run_command(cache.target, "SELECT 2024 a, 'infinity'::DATE a, repeat('x', 20000) b")
+    assert table.stdout.split() == ["a", "a", "b", "2024", "infinity", "x" * 20_000]
+    with pytest.raises(InvalidArgument, match="BIGNUM"):
+        cache.sql("SELECT (1, [5::BIGNUM])")
+
+
+def test_a_script_prints_each_result(cache: SyncClient) -> None:
+    script = "SELECT 'é;' a; -- b;\n;SHOW TABLES"
+    assert run_command(cache.target, "--format", "csv", stdin=script).stdout.split() == [
+        "a",
+        "é;",
+        "name",
+        "entries",
+    ]
+
+
+def test_a_view_keeps_the_case_of_its_prefix(cache: SyncClient) -> None:
+    cache.set_many({"case:1": b"1", "CASE:1": b"2"})
+    script = 'CREATE VIEW v AS FROM "case:"; FROM "CASE:"; FROM v'
+    assert run_command(cache.target, stdin=script).stdout.split()[-2:] == ["case:1", "1"]
+
+
 def test_the_prompt_survives_errors_and_keeps_views(cache: SyncClient) -> None:
     view = f'CREATE VIEW v AS\nFROM "{stored(cache, b"321")}";\n'
     keyboard, terminal = os.openpty()
-    os.write(keyboard, f"SELEC;\n{view}SELECT value * 2 AS a FROM v;\n\x04".encode())
+    os.write(keyboard, f"SELEC;\n{view}SELECT value * 2 AS a FROM v; -- b\n\x04".encode())
     command = [sys.executable, "-m", "cacheservice", "sql", "--target", cache.target]
     with open(keyboard), open(terminal) as stdin:
         assert "642" in subprocess.check_output(command, stdin=stdin, text=True).split()
@@ -326,3 +382,24 @@ async def test_an_unreadable_range_is_an_error_or_reported() -> None:
             result = await lenient
             assert 0 < len(result.rows()) < 100
             assert not result.report.is_complete
+
+
+def test_after_the_only_target_is_lost_with_its_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    with (
+        ProcessCluster(3, replication_factor=1) as cluster,
+        SyncClient(cluster["n1"].address, timeout=10) as cache,
+    ):
+        cache.set_many({f"p:{n}": bytes(50_000) for n in range(200)})
+        relayed = [SyncClient(cluster[name].address, routing="proxy", timeout=10) for name in ("n2", "n3")]
+        exports = [client.export("p:") for client in relayed]
+        for export in exports:
+            next(export)
+        after_each_batch(monkeypatch, lambda _: cluster["n1"].kill())
+        query = 'SELECT key FROM "p:"'
+        refused = run_command(cluster["n2"].address, query, "--partial", "--invalidate", "--yes")
+        assert "nothing was deleted" in refused.stderr
+        wait_until(lambda: "n1" not in cluster["n2"].in_ring(), "n1 has left the ring")
+        for client, export in zip(relayed, exports, strict=True):
+            with client, pytest.raises(EntriesLost):
+                list(export)
+        assert 0 < len(cache.table("p:", kind="entries", partial=True).read()) < 200

@@ -111,7 +111,7 @@ def _decimals(values: list[Any], kind: pa.DataType) -> pa.Array:
 
 
 class Inference:
-    """The type that fits all values of a field so far. Strings stay strings, whatever they look like."""
+    """The type for all values of a field so far. Strings stay strings, whatever they look like."""
 
     def __init__(self) -> None:
         self._classes: set[type] = set()
@@ -126,10 +126,10 @@ class Inference:
 
     @property
     def name(self) -> str:
-        magnitude = max(-self._low, self._high)
-        if self._classes == {int} and magnitude < 10**38:
-            return "BIGINT" if self._low >= -(2**63) and self._high < 2**63 else "DECIMAL(38,0)"
-        if self._classes - {int} == {float} and magnitude <= 2**53:
+        # Numbers never become JSON, in which DuckDB finds 19.99 equal to 20, and 5 greater than 10.
+        if float in self._classes:
             return "DOUBLE"
+        if int in self._classes:
+            return "BIGINT" if self._low >= -(2**63) and self._high < 2**63 else "DECIMAL(38,0)"
         simple = {str: "VARCHAR", bool: "BOOLEAN", bytes: "BLOB", datetime: "TIMESTAMPTZ"}
         return next((name for kind, name in simple.items() if self._classes == {kind}), "JSON")

@@ -14,12 +14,15 @@ import duckdb
 import pyarrow as pa
 from duckdb._sources import ArrowScanSource
 
+from cacheservice.client.sql.fetching import Fetch, all_rows
 from cacheservice.client.sql.source import Reading, Report
 from cacheservice.client.sql.table import Table
 from cacheservice.errors import InvalidArgument, ResourceExhausted
 
 Parameters = Sequence[Any] | Mapping[str, Any]
 
+_VIEWS = "SELECT lower(view_name), sql FROM duckdb_views() WHERE NOT internal AND view_name NOT LIKE '%:'"
+_OPEN_COMMENT = re.compile(rb"(?s)/\*(?!.*\*/)")
 _IDENTIFIER = re.compile(rb'"((?:[^"]|"")*)"|([\w$\x80-\xff]+)')
 
 
@@ -54,6 +57,7 @@ class Session:
         self._tables = {"entries": table("", kind="entries")}
         self._tables |= {name.lower(): each for name, each in (tables or {}).items()}
         self._reading = Reading()
+        self._may_have_views = False
         self._folder = TemporaryDirectory(prefix="cacheservice-sql-")
         self._database = duckdb.connect(config={"temp_directory": self._folder.name})
         self._database.execute("SET python_enable_replacements = false; SET enable_progress_bar = false")
@@ -72,22 +76,22 @@ class Session:
         self._database.close()
         self._folder.cleanup()
 
-    def run(self, query: str, parameters: Parameters = (), *, copy_to: str = "") -> Result:
-        """Runs a query. `copy_to`, such as `'a.csv' (FORMAT csv)`, streams its rows to a file instead."""
+    def run(self, query: str, parameters: Parameters = (), *, fetch: Fetch = all_rows) -> Result:
+        """Runs the query's statements, and returns the result of the last one."""
         try:
-            return self._submit(query, parameters, copy_to).result()
+            return self._submit(query, parameters, fetch).result()
         finally:
             self._interrupt()
 
     async def run_and_close(self, query: str, parameters: Parameters) -> Result:
         try:
-            return await asyncio.wrap_future(self._submit(query, parameters, ""))
+            return await asyncio.wrap_future(self._submit(query, parameters, all_rows))
         finally:
             await asyncio.shield(asyncio.to_thread(self.close))
 
-    def _submit(self, query: str, parameters: Parameters, copy_to: str) -> Future[Result]:
+    def _submit(self, query: str, parameters: Parameters, fetch: Fetch) -> Future[Result]:
         self._reading = Reading()
-        self._running = self._thread.submit(self._execute, query, parameters, copy_to)
+        self._running = self._thread.submit(self._execute, query, parameters, fetch)
         return self._running
 
     def _interrupt(self) -> None:
@@ -97,16 +101,13 @@ class Session:
             self._reading.stop()
             wait([self._running], timeout=0.05)
 
-    def _execute(self, query: str, parameters: Parameters, copy_to: str) -> Result:
+    def _execute(self, query: str, parameters: Parameters, fetch: Fetch) -> Result:
         database, reading = self._database, self._reading
         tables: list[Table] = []
         try:
             tables = self._register(query)
-            if (relation := database.sql(query, params=parameters or None)) is not None:
-                if not copy_to:
-                    return Result(_to_arrow(relation), reading.report)
-                relation.query("cacheservice_result", f"COPY (FROM cacheservice_result) TO {copy_to}")
-            return Result(pa.table({}), reading.report)
+            relation = database.sql(query, params=parameters or None)
+            return Result(pa.table({}) if relation is None else fetch(relation), reading.report)
         except (duckdb.Error, pa.ArrowException, OSError) as error:
             if reading.error is not None:
                 raise reading.error from None
@@ -124,12 +125,12 @@ class Session:
         """Registers and returns the tables that the query mentions. Others need no inference."""
         tables = []
         prefixes: dict[str, str] = {}
-        for name in dict.fromkeys(_identifiers(query)):
+        for name in dict.fromkeys(self._mentioned(query)):
             table = self._tables.get(name.lower())
             if table is None and name.endswith(":"):
                 if (other := prefixes.setdefault(name.lower(), name)) != name:
                     raise InvalidArgument(f"SQL ignores case: give {name!r} and {other!r} names of their own")
-                table = self._table(name)
+                table = self._table_for(name)
             if isinstance(table, Table):
                 tables.append(table)
                 table.infer(self._reading)
@@ -138,12 +139,36 @@ class Session:
                 self._database.register(name, table)
         return tables
 
+    def _mentioned(self, query: str) -> Iterator[str]:
+        """Yields the identifiers of a query, of the views that it names, and of the tables that it lists."""
+        names = list(_identifiers(query))
+        if {"show", "tables"} <= (words := set(map(str.lower, names))) or "information_schema" in words:
+            names += self._tables
+        views = dict(self._database.execute(_VIEWS).fetchall()) if self._may_have_views else {}
+        self._may_have_views |= "view" in words
+        while names:
+            yield (name := names.pop(0))
+            names += _identifiers(views.pop(name.lower(), ""))
+
+    def _table_for(self, prefix: str) -> Table:
+        """Returns the values under a prefix or, if there are none, its collections."""
+        table = self._table(prefix)
+        table.infer(self._reading)
+        if table.columns:
+            return table
+        batches = self._table(prefix, kind="entries").reader(["kind"], self._reading)
+        kinds = {kind for batch in batches for kind in batch[0].unique().to_pylist()}
+        if len(kinds) > 1:
+            raise InvalidArgument(f"{prefix!r} has the kinds {sorted(kinds)}: declare a table with one kind")
+        return self._table(prefix, kind=kinds.pop()) if kinds else table
+
 
 class _Scans(ArrowScanSource):
     """Opens a new stream for each scan of a table, with only the columns of that scan.
 
     The base class is private to DuckDB, hence the narrow range of versions in pyproject.toml. The public
-    Arrow stream interface has no way to ask for columns.
+    Arrow stream interface has no way to ask for columns, and pyarrow's Dataset cannot be implemented in
+    Python without leaving its native half uninitialized.
     """
 
     schema_is_stable = True
@@ -164,6 +189,20 @@ class _Scans(ArrowScanSource):
         return self.obj.reader(chosen, self._reading()).__arrow_c_stream__(), chosen is not None
 
 
+def split_statements(script: str) -> tuple[list[str], str]:
+    """Returns the statements that end with a semicolon, and the rest unless it has only comments."""
+    text, statements = script.encode(), []
+    start: int | None = None
+    for position, kind in duckdb.tokenize(script):
+        if text.startswith(b";", position):
+            if start is not None:
+                statements.append(text[start:position].decode())
+            start = None
+        elif start is None and (kind != duckdb.token_type.comment or _OPEN_COMMENT.match(text, position)):
+            start = position
+    return statements, "" if start is None else text[start:].decode()
+
+
 def _identifiers(query: str) -> Iterator[str]:
     text = query.encode()
     for position, _ in duckdb.tokenize(query):
@@ -176,12 +215,6 @@ def _without_fields(tables: list[Table]) -> Iterator[str]:
         if not table.columns and table.kind != "entries":
             found = f"No fields were found in entries of the kind {table.kind!r} under {table.prefix!r}."
             yield f"{found} Check the prefix, or declare the table's kind, format or columns."
-
-
-def _to_arrow(relation: duckdb.DuckDBPyRelation) -> pa.Table:
-    if any("UHUGEINT" in str(kind) for kind in relation.types):
-        raise InvalidArgument("Arrow would make a large UHUGEINT negative: cast it to VARCHAR")
-    return relation.to_arrow_table()
 
 
 def _python_values(column: pa.ChunkedArray) -> list[Any]:

@@ -35,6 +35,7 @@ _TYPES = METADATA | {
 }
 _BATCHES_AHEAD = 2
 _EXAMPLES = 10
+_REMEDY = "Declare the table's format or columns, or set on_misfit to null (--tables, --on-misfit)."
 
 
 @dataclass
@@ -63,7 +64,7 @@ class Reading:
     def misfit(self, key: str, problem: str, *, is_fatal: bool) -> None:
         message = f"{format_key(key)}: {problem}"
         if is_fatal:
-            raise UndecodableValue(message, key=key)
+            raise UndecodableValue(f"{message}\n{_REMEDY}", key=key)
         with self._lock:
             self.report.misfits += 1
             if len(self.report.examples) < _EXAMPLES:

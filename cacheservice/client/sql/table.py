@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import reprlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -20,6 +20,7 @@ from cacheservice.client.sql.decoding import Format, Misfit, fields, unwrap, who
 from cacheservice.client.sql.source import METADATA, Connect, Reading, Report
 from cacheservice.client.values.arguments import checked_text
 from cacheservice.errors import InvalidArgument
+from cacheservice.names import unescape
 
 Kind = Literal["value", "hash", "list", "set", "sorted_set", "entries"]
 OnMisfit = Literal["error", "null"]
@@ -88,6 +89,8 @@ class Table:
         ):
             if value not in choices:
                 raise InvalidArgument.of(name, " or ".join(choices), repr(value))
+        if not isinstance(self.columns, Mapping | str | None):
+            raise InvalidArgument.of("columns", "a type, or types by field name", repr(self.columns))
         is_single = isinstance(self.columns, str)
         if self.kind == "entries":
             if self.columns:
@@ -159,9 +162,13 @@ class Table:
 
     @property
     def _fields(self) -> dict[str, str]:
-        """Field names by column name. SQL ignores case, so a name that is taken gets underscores."""
-        taken, names = {"", *self._fixed}, {}
-        reserved = set(map(str.lower, self._types))
+        """Field names by column name. SQL ignores case, so a name that is not unique gets underscores.
+
+        Neither `ID` nor `id` keeps its name: a query for one of them would silently read the other.
+        """
+        reserved = Counter(map(str.lower, self._types))
+        taken = {"", *self._fixed, *(name for name, count in reserved.items() if count > 1)}
+        names = {}
         for name in self._types:
             column = name.replace("\0", "_")
             while column.lower() in taken or (column != name and column.lower() in reserved):
@@ -253,11 +260,21 @@ class Table:
         elif isinstance(self.columns, str):
             found = {name: self._whole(stored, kind, misfit) for name, kind in types.items()}
         else:
-            found = fields(unwrap(stored, self._format, misfit), self._format, types, misfit)
+            found = fields(self._encoded(stored, None, misfit), self._format, types, misfit)
         return {name: typed(name, values) for name, values in found.items()}
 
     def _whole(self, stored: pa.Array, type_name: str | None, misfit: Misfit) -> list[Any]:
-        return whole(unwrap(stored, self._format, misfit), self._format, type_name, misfit)
+        return whole(self._encoded(stored, type_name, misfit), self._format, type_name, misfit)
+
+    def _encoded(self, stored: pa.Array, type_name: str | None, misfit: Misfit) -> list[bytes | None]:
+        """Returns the bytes that the application or its codec wrote."""
+        if _CONTENT[self.kind] != "members":
+            values = unwrap(stored, self._format, misfit)
+        elif self._format == "text" and arrow_type(type_name or "VARCHAR") == pa.string():
+            values = stored.to_pylist()  # Escaped like keys, so that the two can be joined.
+        else:
+            values = list(map(unescape, stored.to_pylist()))
+        return values
 
 
 def _hash_field(batch: pa.RecordBatch, name: str) -> pa.Array:
