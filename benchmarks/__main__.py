@@ -12,7 +12,7 @@ BENCHMARKS = {
     " sorted_sets speed stalls",
     "client": "adapters builds go hot_key near_cache operations peers reconnects redis_protocol stubs tail"
     " typescript unary",
-    "cluster": "abuse export failover follow full_pods goodput handoff membership proxies regions sql strict"
+    "cluster": "abuse failover follow full_pods goodput handoff membership proxies regions sql strict"
     " telemetry transports workers",
     "persistence": "formats imports snapshots",
     "demos": "django_stampede feed feed_cluster fresh fresh_race restart savings stampede",

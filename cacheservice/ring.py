@@ -253,9 +253,9 @@ def position_of(key: str) -> int:
     return xxh3_64_intdigest(_hashed_part(key))
 
 
-def position_bytes(key: str) -> bytes:
-    """Returns `position_of` as 8 bytes, the most significant first."""
-    return xxh3_64_digest(_hashed_part(key))
+def position_bytes(key: bytes) -> bytes:
+    """Returns the position of a key in UTF-8 as 8 bytes, the most significant first."""
+    return xxh3_64_digest(_hashed_part(key.decode()) if ord("{") in key else key)
 
 
 def slot_of(key: str) -> int:

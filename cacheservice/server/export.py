@@ -31,7 +31,7 @@ class ClusterExport:
         self._forward = forward
         self._page_bytes = min(PAGE_BYTES, max_response_bytes // 2)
 
-    async def page(self, request: ExportRequest, timeout_ms: int) -> ExportResponse:
+    async def page(self, request: ExportRequest, timeout_ms: int) -> codec.Page:
         """Returns the next page for a checked request. If its primary fails, waits for the next one."""
         node = self._node
         deadline = node.now_ms() + timeout_ms * 4 // 5  # Leaves time to tell the caller why.
@@ -41,19 +41,19 @@ class ClusterExport:
             primary = node.exporter.next_node(codec.cursor_of(request))
             try:
                 if primary == node.node_id:
-                    response = await self.local_page(request)
+                    page = await self.local_page(request)
                 else:
                     left_ms = max(1, deadline - node.now_ms())
-                    response = await self._forward(primary, request, min(ATTEMPT_MS, left_ms))
+                    page = codec.Page(await self._forward(primary, request, min(ATTEMPT_MS, left_ms)))
             except (PeerUnreachable, NotReady) as error:
                 if deadline - node.now_ms() <= 2 * RETRY_MS:
                     raise NoOwnerReachable(f"the export cannot continue: {error}") from None
                 await node.listing.wait(node.now_ms() + RETRY_MS)
             else:
-                response.ring_epoch = node.ring_epoch()
-                return response
+                page.head.ring_epoch = node.ring_epoch()
+                return page
 
-    async def local_page(self, request: ExportRequest) -> ExportResponse:
+    async def local_page(self, request: ExportRequest) -> codec.Page:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
         codec.check(request)
         cursor, exporter = codec.cursor_of(request), self._node.exporter

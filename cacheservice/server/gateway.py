@@ -49,7 +49,6 @@ from cacheservice.server.scan import ClusterScan
 from cacheservice.server.watch import Watches
 from cacheservice.v1.cache_pb2 import (
     ExportRequest,
-    ExportResponse,
     ScanRequest,
     ScanResponse,
     WatchRequest,
@@ -279,13 +278,13 @@ class Gateway:
 
     def export(
         self, caller: Caller, request: ExportRequest, timeout_ms: int | None
-    ) -> MaybeDeferred[ExportResponse]:
+    ) -> MaybeDeferred[export_codec.Page]:
         """Returns one page of an export. Raises PermissionDenied."""
         export_codec.check(request)
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "read", request.prefix)
         reading = self._exports.page(request, timeout)
-        page: MaybeDeferred[ExportResponse] = self._in_flight(caller, self._coordinator.spawn(reading))
+        page: MaybeDeferred[export_codec.Page] = self._in_flight(caller, self._coordinator.spawn(reading))
         return then(page, partial(self._finish_export, caller))
 
     def invalidate(
@@ -400,8 +399,8 @@ class Gateway:
                 entry.held_bytes = entry.value_bytes
         return page
 
-    def _finish_export(self, caller: Caller, page: ExportResponse) -> ExportResponse:
-        self._access.charge(caller, page.rows)
+    def _finish_export(self, caller: Caller, page: export_codec.Page) -> export_codec.Page:
+        self._access.charge(caller, page.head.rows)
         return page
 
     def _send_event(

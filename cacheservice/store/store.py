@@ -412,10 +412,9 @@ class Store:
         for _, segment in self._segments_from(0):
             yield segment.keys(segment.policy.hottest())
 
-    def keys_by_segment(self) -> Iterator[list[str]]:
-        """Yields the keys of each segment. Those that exist all the time come exactly once."""
-        for _, segment in self._segments_from(0):
-            yield segment.keys()
+    def segment_at(self, prefix: i64, bits: i64) -> Segment:
+        """Returns the segment of the hashes whose first `bits` bits are `prefix`. None may be deeper."""
+        return self._segments[prefix * len(self._segments) >> bits]
 
     def counts(self, start: int = 0) -> Iterator[tuple[int, int]]:
         """Yields the end position and the number of entries of each segment from position `start` on."""

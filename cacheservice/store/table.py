@@ -31,8 +31,10 @@ _SIZE: Final = 4
 """Size of the packed entry if it is in the page, otherwise the complement (~) of its index in `_large`."""
 _FIELDS: Final = 5
 
-_HASH_MASK: Final = 0x7FFF
+FINGERPRINT_BITS: Final = 15
+_HASH_MASK: Final = (1 << FINGERPRINT_BITS) - 1
 _FREE: Final = -1
+_CACHE_LINE_BYTES: Final = 64
 
 
 class Table:
@@ -92,10 +94,24 @@ class Table:
         return [slot for slot in range(FIRST_SLOT, self.end) if rows[slot * _FIELDS + _HASH] != _FREE]
 
     def key(self, slot: int) -> str:
+        return self._encoded_key(slot).decode()
+
+    def keys_and_fingerprints(self) -> tuple[list[bytes], vec[i64]]:
+        """Returns all keys in UTF-8, and the lowest FINGERPRINT_BITS of their hashes."""
+        rows = self._rows
+        slots = vec[i64](
+            [slot for slot in range(FIRST_SLOT, self.end) if rows[slot * _FIELDS + _HASH] != _FREE]
+        )
+        for slot in slots:
+            _prefetch(self._pages[slot >> PAGE_SHIFT], i64(rows[slot * _FIELDS + _START]), 1)
+        keys = [self._encoded_key(slot) for slot in slots]
+        return keys, vec[i64]([i64(rows[slot * _FIELDS + _HASH]) for slot in slots])
+
+    def _encoded_key(self, slot: int) -> bytes:
         row = slot * _FIELDS
         start: int = self._rows[row + _START]
         size: int = self._rows[row + _KEY_SIZE]
-        return self._pages[slot >> PAGE_SHIFT][start : start + size].decode()
+        return self._pages[slot >> PAGE_SHIFT][start : start + size]
 
     def packed(self, slot: int) -> bytes:
         rows, row = self._rows, slot * _FIELDS
@@ -235,6 +251,48 @@ class Table:
             self._buckets = vec[i16]([0] * (self._mask + 1))
             for slot in self.slots():
                 self._chain(slot, self._rows[slot * _FIELDS + _HASH])
+
+
+def find_all(tables: list[Table], fingerprints: vec[i64]) -> tuple[list[bytes], list[bytes]]:
+    """Looks up one fingerprint in each table. Returns the UTF-8 keys and packed entries of all matches.
+
+    Each stage is a short loop over all lookups, so that their cache misses overlap: group prefetching (Chen,
+    Ailamaki, Gibbons and Mowry, ICDE 2004).
+    """
+    holders, slots = _matches(tables, fingerprints)
+    pages = [table._pages[slots[i] >> PAGE_SHIFT] for i, table in enumerate(holders)]
+    for i, table in enumerate(holders):
+        rows, row = table._rows, slots[i] * _FIELDS
+        _prefetch(pages[i], i64(rows[row + _START]), i64(rows[row + _KEY_SIZE]) + i64(rows[row + _SIZE]))
+    keys = [table._encoded_key(slots[i]) for i, table in enumerate(holders)]
+    return keys, [table.packed(slots[i]) for i, table in enumerate(holders)]
+
+
+def _matches(tables: list[Table], wanted: vec[i64]) -> tuple[list[Table], vec[i64]]:
+    """Follows all chains by one link per round. Returns the table and slot of each match."""
+    holders: list[Table] = []
+    matches = vec[i64]()
+    slots = vec[i64]([i64(table._buckets[wanted[i] & table._mask]) for i, table in enumerate(tables)])
+    active = vec[i64]([i for i in range(len(slots)) if slots[i]])
+    while len(active):
+        found = vec[i64]([i64(tables[i]._rows[slots[i] * _FIELDS + _HASH]) for i in active])
+        for place, i in enumerate(active):
+            if found[place] == wanted[i]:
+                holders.append(tables[i])
+                matches = append(matches, slots[i])
+            slots[i] = i64(tables[i]._rows[slots[i] * _FIELDS + _NEXT])
+        active = vec[i64]([i for i in active if slots[i]])
+    return holders, matches
+
+
+def _prefetch(page: bytes, start: i64, size: i64) -> i64:
+    """Loads a part of the page into the processor's cache. Unused loads would be optimised away."""
+    loaded: i64 = 0
+    end = min(start + size, i64(len(page)))
+    while start < end:
+        loaded += page[start]
+        start += _CACHE_LINE_BYTES
+    return loaded
 
 
 def check_key(key: str) -> None:

@@ -47,7 +47,8 @@ def export_of(world: World, partition: Partition = ALL_KEYS, *, partial: bool = 
     def service(node: Node) -> ClusterExport:
         async def forward(node_id: str, request: ExportRequest, timeout_ms: int) -> ExportResponse:
             sender = world.nodes[node.node_id]
-            return await sender._call(node_id, timeout_ms, lambda there: service(there).local_page(request))
+            page = await sender._call(node_id, timeout_ms, lambda there: service(there).local_page(request))
+            return page.message()
 
         return ClusterExport(node, forward, 600)
 
@@ -64,7 +65,7 @@ def export_of(world: World, partition: Partition = ALL_KEYS, *, partial: bool = 
 
     async def attempt(node: Node, request: ExportRequest) -> ExportResponse | CacheServiceError:
         try:
-            return await service(node).page(request, 10_000)
+            return (await service(node).page(request, 10_000)).message()
         except (NotReady, EntriesLost, Overloaded) as error:
             return error
 

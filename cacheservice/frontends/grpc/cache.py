@@ -140,9 +140,9 @@ class CacheServicer:
         caller = caller_of(self._gateway, context)
         return await resolve(self._gateway.scan(caller, request, time_left_ms(context)))
 
-    async def Export(self, request: pb.ExportRequest, context: Context) -> pb.ExportResponse:
+    async def Export(self, request: pb.ExportRequest, context: Context) -> list[bytes]:
         caller = caller_of(self._gateway, context)
-        return await resolve(self._gateway.export(caller, request, time_left_ms(context)))
+        return (await resolve(self._gateway.export(caller, request, time_left_ms(context)))).parts()
 
     async def _encode_batch(
         self, response: BatchResponse, results: Sequence[Result], fill: Callable[[Any, Any], None]

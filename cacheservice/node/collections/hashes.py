@@ -83,12 +83,13 @@ class PackedHash:
         rows = self._find(fields)
         return {field: stored for field, row in rows.items() if (stored := self._at(row)) is not None}
 
-    def items(self) -> list[tuple[bytes, ExpiringValue]]:
-        """Returns the fields, ascending by their bytes. O(n)."""
-        fields, values = self._fields.slice(0, self._count), self._values.slice(0, self._count)
+    def items(self, start: int = 0, stop: int | None = None) -> list[tuple[bytes, ExpiringValue]]:
+        """Returns the fields in these rows, by default all, ascending by their bytes. O(rows)."""
+        stop = self._count if stop is None else stop
+        fields, values = self._fields.slice(start, stop), self._values.slice(start, stop)
         if self._expires is None:
             return list(zip(fields, zip(values, repeat(NEVER), strict=False), strict=True))
-        rows = zip(fields, zip(values, self._expires, strict=True), strict=True)
+        rows = zip(fields, zip(values, self._expires[start:stop], strict=True), strict=True)
         return [row for row in rows if row[1][1] > self._now]
 
     def set(

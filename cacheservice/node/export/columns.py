@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from librt.strings import BytesWriter, write_f64_le, write_i32_le, write_i64_le
@@ -12,13 +13,14 @@ from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
 from cacheservice.node.collections.sorted_sets import PackedSortedSet
 from cacheservice.node.collections.stored import start_of
-from cacheservice.node.export.index import sort_key
+from cacheservice.node.export.index import POINT_BYTES, sort_key
 from cacheservice.node.shard.compression import size_of
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store.entry import (
     FLAGS,
     Freshness,
     created_at,
+    dead_before,
     freshness,
     is_absent,
     is_collection,
@@ -30,11 +32,15 @@ from cacheservice.store.entry import (
 )
 
 _STRINGS: Final = ("key", "value", "kind", "tags", "members", "elements")
-_LISTS: Final = ("tags", "members", "elements", "scores")
+_CONTENTS: Final = ("members", "elements", "scores")
+_LISTS: Final = ("tags", *_CONTENTS)
 COLUMNS: Final = (*_STRINGS, "scores", "size", "ttl_ms", "age_ms", "version")
 KINDS: Final = ("value", "hash", "list", "set", "sorted_set")
 _CELL_BYTES: Final = 8
 """Allowance for a number or for offsets, per row and column, and per element of a collection."""
+_ELEMENTS_PER_STEP: Final = 1_024
+_PIECE_BYTES: Final = 64 * 1024
+"""Size of the pieces of a column's data. malloc maps larger buffers anew each time, with page faults."""
 
 
 class ColumnWriter:
@@ -46,27 +52,40 @@ class ColumnWriter:
         self.offsets = BytesWriter()
         self.list_offsets = BytesWriter()
         self._items = 0
+        self._pieces: list[bytes] = []
+        """The data before that in `data`."""
+        self._string_bytes = 0
         if name in _STRINGS:
             write_i32_le(self.offsets, 0)
         if name in _LISTS:
             write_i32_le(self.list_offsets, 0)
 
     def add_string(self, string: bytes) -> None:
-        self.data.write(string)
-        write_i32_le(self.offsets, len(self.data))
+        self._string_bytes += len(string)
+        write_i32_le(self.offsets, self._string_bytes)
+        if len(self.data) + len(string) > _PIECE_BYTES:
+            self._pieces.append(self.data.getvalue())
+            self.data.truncate(0)
+        if len(string) > _PIECE_BYTES:
+            self._pieces.append(string)
+        else:
+            self.data.write(string)
+
+    def pieces(self) -> list[bytes]:
+        """Returns all data."""
+        return [*self._pieces, self.data.getvalue()]
 
     def add_strings(self, strings: list[bytes]) -> None:
         for string in strings:
             self.add_string(string)
-        self._end_list(len(strings))
+        self._items += len(strings)
 
     def add_floats(self, numbers: list[float]) -> None:
         for number in numbers:
             write_f64_le(self.data, number)
-        self._end_list(len(numbers))
+        self._items += len(numbers)
 
-    def _end_list(self, length: int) -> None:
-        self._items += length
+    def end_list(self) -> None:
         write_i32_le(self.list_offsets, self._items)
 
 
@@ -82,36 +101,59 @@ class PageWriter:
         self._takes_values = "value" in self._kinds
         self._room = max_bytes
         self._has_values = "value" in names
-        self._has_elements = "members" in names or "elements" in names or "scores" in names
+        self._contents = [column for column in self.columns if column.name in _CONTENTS]
+        self._unwritten: list[bytes] = []
+        """The entries that `write_contents` has yet to write."""
 
-    def add(self, keys: list[str], start: bytes, end: bytes, now: int, wall_ms: int) -> bytes:
-        """Adds the entries of all keys of a range. Returns `end`, or where to resume if the page is full."""
-        store = self._shard.store
-        found: list[str] = []
+    def add(self, found: dict[bytes, bytes], start: bytes, end: bytes, now: int) -> bytes:
+        """Adds all stored entries of a range. Returns `end`, or where to resume if they do not fit."""
+        keys: list[bytes] = []
         entries: list[bytes] = []
-        size = 0
-        for key in keys:
-            stored = store.peek(key, now)
-            if stored is not None and self._takes(stored, now):
-                found.append(key)
+        size, dead = 0, dead_before(now + 1)
+        for key, stored in found.items():
+            if stored >= dead and self._takes(stored, now):
+                keys.append(key)
                 entries.append(stored)
                 size += self._size(key, stored)
+        self.is_full = 2 * size > self._room  # The next range would probably have to be sorted and cut.
         if size > self._room:
-            self.is_full = True
-            ordered = sorted([(sort_key(start[:1], key), key, entries[i]) for i, key in enumerate(found)])
-            found, entries, size = [], [], 0
-            for order, key, entry in ordered:
-                size += self._size(key, entry)
-                if size > self._room and (self.rows or found):
-                    end = order
-                    break
-                found.append(key)
-                entries.append(entry)
+            keys, end = self._first_that_fit(keys, found, start[0], end)
+            entries = [found[key] for key in keys]
         self._room -= size
-        self.rows += len(found)
+        self.rows += len(keys)
+        self._unwritten = entries
         for column in self.columns:
-            self._write(column, found, entries, now, wall_ms)
+            if column.name not in _CONTENTS:
+                self._write(column, keys, entries, now)
         return end
+
+    def write_contents(self, wall_ms: int) -> Iterator[int]:
+        """Completes `add` with the contents of collections. Yields the number of elements of each step.
+
+        Stored entries are immutable, so writes between the steps do not show.
+        """
+        for column in self._contents:
+            for stored in self._unwritten:
+                count = count_in(stored, _contents_at(stored)) if is_collection(stored) else 0
+                for first in range(0, count, _ELEMENTS_PER_STEP):
+                    stop = min(count, first + _ELEMENTS_PER_STEP)
+                    _write_elements(column, stored, first, stop, wall_ms)
+                    yield stop - first
+                column.end_list()
+        self._unwritten = []
+
+    def _first_that_fit(
+        self, keys: list[bytes], found: dict[bytes, bytes], guarantee: int, end: bytes
+    ) -> tuple[list[bytes], bytes]:
+        fitting: list[bytes] = []
+        size = 0
+        for order in sorted([sort_key(guarantee, key) for key in keys]):
+            key = order[POINT_BYTES:]
+            size += self._size(key, found[key])
+            if size > self._room and (self.rows or fitting):
+                return fitting, order
+            fitting.append(key)
+        return fitting, end
 
     def _takes(self, stored: bytes, now: int) -> bool:
         if stored[FLAGS] and (is_absent(stored) or freshness(stored, now) is not Freshness.FRESH):
@@ -120,30 +162,28 @@ class PageWriter:
             return _contents_at(stored) < len(stored) and _kind(stored) in self._kinds
         return self._takes_values
 
-    def _size(self, key: str, stored: bytes) -> int:
-        size = len(key.encode()) + _CELL_BYTES * len(self.columns)
+    def _size(self, key: bytes, stored: bytes) -> int:
+        size = len(key) + _CELL_BYTES * len(self.columns)
         if not is_collection(stored):
             return size + (size_of(stored) if self._has_values else value_start(stored))
-        if self._has_elements:
+        if self._contents:
             return size + len(stored) + _CELL_BYTES * count_in(stored, _contents_at(stored))
         return size + value_start(stored)
 
-    def _write(
-        self, column: ColumnWriter, keys: list[str], entries: list[bytes], now: int, wall_ms: int
-    ) -> None:
+    def _write(self, column: ColumnWriter, keys: list[bytes], entries: list[bytes], now: int) -> None:
         name, compression = column.name, self._shard.compression
         if name == "key":
             for key in keys:
-                column.add_string(key.encode())
+                column.add_string(key)
         elif name == "value":
             for stored in entries:
                 column.add_string(b"" if is_collection(stored) else value_of(compression.decompress(stored)))
         else:
             for stored in entries:
-                _write_cell(column, stored, now, wall_ms)
+                _write_cell(column, stored, now)
 
 
-def _write_cell(column: ColumnWriter, stored: bytes, now: int, wall_ms: int) -> None:
+def _write_cell(column: ColumnWriter, stored: bytes, now: int) -> None:
     name = column.name
     if name == "size":
         write_i64_le(column.data, size_of(stored) - _contents_at(stored))
@@ -155,14 +195,27 @@ def _write_cell(column: ColumnWriter, stored: bytes, now: int, wall_ms: int) -> 
         column.data.write(version_of(stored).to_bytes(8, "little"))
     elif name == "kind":
         column.add_string(_kind(stored).encode())
-    elif name == "tags":
-        column.add_strings([tag.encode() for tag in tags_of(stored)])
-    elif name == "members":
-        column.add_strings(_members(stored, wall_ms))
-    elif name == "elements":
-        column.add_strings(_elements(stored, wall_ms))
     else:
-        column.add_floats(_scores(stored))
+        column.add_strings([tag.encode() for tag in tags_of(stored)])
+        column.end_list()
+
+
+def _write_elements(column: ColumnWriter, stored: bytes, first: int, stop: int, wall_ms: int) -> None:
+    name, kind, start = column.name, _kind(stored), _contents_at(stored)
+    if kind == "hash" and name != "scores":
+        items = PackedHash(stored, start, now=wall_ms).items(first, stop)
+        column.add_strings([item[0] if name == "members" else item[1][0] for item in items])
+    elif kind == "list" and name == "elements":
+        column.add_strings(PackedList(stored, start).elements(first, stop))
+    elif kind == "set" and name == "members":
+        members = PackedSet(stored, start)
+        column.add_strings([members.member_at(row) for row in range(first, stop)])
+    elif kind == "sorted_set":
+        ranking = PackedSortedSet(stored, start)
+        if name == "members":
+            column.add_strings([ranking.member_at(rank) for rank in range(first, stop)])
+        elif name == "scores":
+            column.add_floats([ranking.score_at(rank) for rank in range(first, stop)])
 
 
 def _contents_at(stored: bytes) -> int:
@@ -171,27 +224,3 @@ def _contents_at(stored: bytes) -> int:
 
 def _kind(stored: bytes) -> str:
     return kind_at(stored, _contents_at(stored)) if is_collection(stored) else "value"
-
-
-def _members(stored: bytes, wall_ms: int) -> list[bytes]:
-    kind, start = _kind(stored), _contents_at(stored)
-    if kind == "hash":
-        return [item[0] for item in PackedHash(stored, start, now=wall_ms).items()]
-    if kind == "sorted_set":
-        ranking = PackedSortedSet(stored, start)
-        return [ranking.member_at(rank) for rank in range(ranking.size)]
-    return PackedSet(stored, start).page() if kind == "set" else []
-
-
-def _elements(stored: bytes, wall_ms: int) -> list[bytes]:
-    kind, start = _kind(stored), _contents_at(stored)
-    if kind == "hash":
-        return [item[1][0] for item in PackedHash(stored, start, now=wall_ms).items()]
-    return PackedList(stored, start).elements() if kind == "list" else []
-
-
-def _scores(stored: bytes) -> list[float]:
-    if _kind(stored) != "sorted_set":
-        return []
-    ranking = PackedSortedSet(stored, _contents_at(stored))
-    return [ranking.score_at(rank) for rank in range(ranking.size)]

@@ -20,21 +20,24 @@ from cacheservice.node.export.columns import PageWriter
 from cacheservice.node.export.index import KeyIndex, bound_at, point_of
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store.locators import Locators
 
 INDEX_BYTES = 16 << 20
 """Memory for all indexes. An export whose keys do not fit takes several passes over the store."""
+INDEX_BYTES_PER_ENTRY = 2
+"""The same for each stored entry, if that is more, so that the number of passes is bounded."""
 MAX_EXPORTS = 32
 MAX_RANGES = 1_024
 """Maximum number of ranges in a cursor."""
 PAGE_MS = 50
 """Time after which a page is returned even if it is empty, so that exports take turns."""
 SLICE_KEYS = 512
-"""Number of keys after which other tasks run."""
+"""Number of keys, or elements of collections, after which other tasks run."""
 IDLE_MS = 2_000
 """Time without a request after which an index gives way to a new export."""
 EXPIRY_SECONDS = 30
 """Time without a request after which an index is dropped."""
-_STEP_KEYS = 8
+_STEP_KEYS = 4
 """Fixed cost of a step, in keys."""
 
 
@@ -133,7 +136,6 @@ class Exporter:
             start, end = unread[0]
             holders, arc_end = self._arc_at(point_of(start))
             reached = min(end, bound_at(arc_end))
-            keys: list[str] = []
             if not holders.primary:
                 _miss(cursor, NotReady(f"a range of keys cannot be exported: {holders.refusal}"))
             elif not holders.in_sync:
@@ -149,12 +151,14 @@ class Exporter:
                     self._build_step(index)
                     yield SLICE_KEYS
                     continue
-                keys, reached = index.keys_from(start, reached)
-                reached = page.add(keys, start, reached, self._clock.now_ms(), self._clock.wall_ms())
+                found, reached = index.entries_from(start, reached)
+                reached = page.add(found, start, reached, self._clock.now_ms())
+                yield len(found)
+                yield from page.write_contents(self._clock.wall_ms())
             unread.popleft()
             if reached < end:
                 unread.appendleft((reached, end))
-            yield len(keys)
+            yield 0
         if not unread:
             self._drop((cursor.export_id, cursor.prefix))
         unread.extendleft(reversed(foreign))
@@ -168,21 +172,21 @@ class Exporter:
                 raise Overloaded(
                     f"{self._node_id} serves {MAX_EXPORTS} exports already", retry_after_ms="500"
                 )
-            prefix, end, namespaces = cursor.prefix, cursor.unread[-1][1], self._shard.namespaces
-            index = KeyIndex(prefix, start, end, self._segments(prefix), namespaces, self._is_foreign)
+            index = self._new_index(cursor.prefix, start, cursor.unread[-1][1])
             self.passes += 1
         expiry = asyncio.get_running_loop().call_later(EXPIRY_SECONDS, self._drop, name)
         self._indexes[name] = _Cached(index, now, expiry)
         return index
 
-    def _segments(self, prefix: str) -> Iterator[list[str]]:
-        store = self._shard.store
-        for name in [store.part_of(prefix)] if ":" in prefix else store.parts:
-            yield from store.parts[name].keys_by_segment()
+    def _new_index(self, prefix: str, start: bytes, end: bytes) -> KeyIndex:
+        store, placement = self._shard.store, self._ownership.configuration.volatile
+        parts = [store.parts[store.part_of(prefix)]] if ":" in prefix else list(store.parts.values())
+        expected = sum(map(len, parts)) * max(len(placement.ring), placement.copies) // placement.copies
+        return KeyIndex(prefix, start, end, Locators(parts), self._shard.namespaces, self._own_arc, expected)
 
     def _build_step(self, index: KeyIndex) -> None:
         index.build_step()
-        while self.index_bytes > INDEX_BYTES:
+        while self.index_bytes > max(INDEX_BYTES, INDEX_BYTES_PER_ENTRY * len(self._shard.store)):
             max((cached.keys for cached in self._indexes.values()), key=lambda each: each.size).shrink()
 
     def _drop_idle(self) -> bool:
@@ -202,12 +206,11 @@ class Exporter:
         holders, end = self._ownership.layout(Guarantee(guarantee)).arc_at(position)
         return holders, (guarantee << 64) + end
 
-    def _is_foreign(self, start: int, end: int) -> bool:
-        while start < end:
-            holders, start = self._arc_at(start)
-            if holders.primary == self._node_id:
-                return False
-        return True
+    def _own_arc(self, point: int) -> tuple[bool, int]:
+        if point >> 64 not in self._shard.namespaces.guarantees:
+            return False, (point >> 64) + 1 << 64
+        holders, end = self._arc_at(point)
+        return holders.primary == self._node_id, end
 
 
 def _miss(cursor: Cursor, error: Exception) -> None:

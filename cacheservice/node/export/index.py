@@ -1,34 +1,32 @@
-"""A temporary index of a node's keys in export order.
+"""A temporary index of a node's entries in export order.
 
-The store's own order differs between processes, so no other node could resume it. A key's sort key is the
-same everywhere: its guarantee (1 byte), its position in the ring (8 bytes, big-endian), and the key itself.
+The store's own order depends on a secret of the process, so no other node could resume it. A key's sort key
+is the same everywhere: its guarantee (1 byte), its position in the ring (8 bytes, big-endian), and the key.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final
 
+from librt.strings import read_i64_be
+from librt.vecs import append, extend, pop, vec
+from mypy_extensions import i64
+
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.ring import position_bytes, slot_of
+from cacheservice.ring import position_bytes
+from cacheservice.store.locators import Locators
 
 POINT_BYTES: Final = 9
 """Size of a point: the guarantee and position with which a sort key begins."""
-_BUCKET_BITS: Final = 12
-_BUCKET_SHIFT: Final = 64 - _BUCKET_BITS
-_SLOTS_PER_BUCKET: Final = 4
-_BUCKETS: Final = 3 << _BUCKET_BITS
-_LEAF_KEYS: Final = 512
-_LEAF_BYTES: Final = 32 * 1024
-_LEAF_OVERHEAD: Final = 300
-_SEPARATOR: Final = b"\xff"  # Never occurs in UTF-8.
-
-# How many of a bucket's keys belong in the index.
-_UNKNOWN: Final = 0
-_NONE: Final = 1
-_SOME: Final = 2
-_ALL: Final = 3
+MAX_LEAF_KEYS: Final = 768
+_PLANNED_LEAF_KEYS: Final = 384
+_LEAVES_PER_STEP: Final = 64
+_LEAF_BYTES: Final = 160
+_LOCATOR_BYTES: Final = 8
+_GROWTH: Final = 32
+"""Number of locators by which a leaf's array grows."""
 
 
 def bound_at(point: int) -> bytes:
@@ -40,48 +38,34 @@ def point_of(bound: bytes) -> int:
     return int.from_bytes(bound[:POINT_BYTES], "big")
 
 
-def sort_key(guarantee: bytes, key: str) -> bytes:
-    return guarantee + position_bytes(key) + key.encode()
+def sort_key(guarantee: int, key: bytes) -> bytes:
+    return bytes((guarantee,)) + position_bytes(key) + key
+
+
+def _abbreviated(guarantee: i64, key: bytes) -> i64:
+    """Returns the first 8 bytes of the sort key. As in PostgreSQL's sorts, only ties need the rest."""
+    return guarantee << 56 | read_i64_be(position_bytes(key), 0) >> 8 & (1 << 56) - 1
 
 
 class _Leaf:
-    """The keys from `start` to before `end`, unsorted, and without an object for each."""
+    """The unsorted locators of a range. It stays empty if the range is not this node's own."""
 
-    def __init__(self, start: bytes, end: bytes) -> None:
+    def __init__(self, start: bytes, is_own: bool) -> None:
         self.start = start
-        self.end = end
-        self.count = 0
-        self.size = _LEAF_OVERHEAD + len(start)
-        self._text = bytearray()
-
-    def add(self, key: bytes) -> int:
-        """Returns the leaf's growth in bytes."""
-        self._text += key + _SEPARATOR
-        self.count += 1
-        self.size += len(key) + 1
-        return len(key) + 1
-
-    def unpack(self) -> list[str]:
-        return [key.decode() for key in bytes(self._text).split(_SEPARATOR)[:-1]]
-
-    def halves(self) -> list[_Leaf]:
-        ordered = sorted([sort_key(self.start[:1], key) for key in self.unpack()])
-        middle = ordered[len(ordered) // 2]
-        lower, upper = _Leaf(self.start, middle), _Leaf(middle, self.end)
-        for each in ordered:
-            (lower if each < middle else upper).add(each[POINT_BYTES:])
-        return [lower, upper]
+        self.is_own = is_own
+        self.locators = vec[i64]()
+        self.size = _LEAF_BYTES + len(start)
 
 
-def _end_of(leaf: _Leaf) -> bytes:
-    return leaf.end
+def _start_of(leaf: _Leaf) -> bytes:
+    return leaf.start
 
 
 class KeyIndex:
-    """The keys with `prefix` whose sort keys are from `start` to before `end`; a bucket sort.
+    """This node's entries with `prefix` whose sort keys are from `start` to before `end`; a bucket sort.
 
-    A bucket has one leaf, unless it has many keys, for example with one hash tag. `segments` yields all keys
-    of the store. `is_foreign` says whether other nodes export everything between two points.
+    `arc_at` says whether this node exports the keys at a point, and up to which point that stays so. Leaves
+    are laid out for `expected_keys` in the whole ring. One that gets too many, as from a hash tag, is split.
     """
 
     def __init__(
@@ -89,90 +73,134 @@ class KeyIndex:
         prefix: str,
         start: bytes,
         end: bytes,
-        segments: Iterator[list[str]],
+        source: Locators,
         namespaces: Namespaces,
-        is_foreign: Callable[[int, int], bool],
+        arc_at: Callable[[int], tuple[bool, int]],
+        expected_keys: int,
     ) -> None:
         self.start = start
         self.end = end
         self.size = 0
         """Bytes of memory that the leaves take."""
-        self.is_built = False
-        self._prefix = prefix
-        self._segments = segments
+        self._prefix = prefix.encode()
+        self._source = source
         self._namespaces = namespaces
-        self._is_foreign = is_foreign
-        self._coverage = [_UNKNOWN] * _BUCKETS
-        self._buckets: list[list[_Leaf] | None] = [None] * _BUCKETS
-        self._last = 0
-        """No later bucket has leaves."""
+        self._is_mixed = len(namespaces.guarantees) > 1 and ":" not in prefix
+        self._guarantee = int(namespaces.of(prefix).guarantee)
+        self._arc_at = arc_at
+        self._leaf_width = (_PLANNED_LEAF_KEYS << 64) // max(1, expected_keys)
+        self._planned = start
+        """The bound up to which leaves are laid out."""
+        self._leaves: list[_Leaf] = []
+        self._starts = vec[i64]()
+        """The abbreviated start of each leaf."""
+        self._overfull: list[_Leaf] = []
+
+    @property
+    def is_built(self) -> bool:
+        return self._source.has_ended and not self._overfull
 
     def build_step(self) -> None:
-        """Adds the keys of one more segment, or sets `is_built`."""
-        keys = next(self._segments, None)
-        if keys is None:
-            self.is_built = True
-            return
-        is_mixed = len(self._namespaces.guarantees) > 1 and ":" not in self._prefix
-        guarantee = int(self._namespaces.of(self._prefix).guarantee)
-        for key in keys:
-            if key.startswith(self._prefix):
-                if is_mixed:
-                    guarantee = int(self._namespaces.of(key).guarantee)
-                self._add(key, guarantee << _BUCKET_BITS | slot_of(key) // _SLOTS_PER_BUCKET)
+        """Lays out some leaves, splits one, or adds the keys of one segment."""
+        if self._planned < self.end:
+            self._plan()
+        elif self._overfull:
+            self._split(self._overfull.pop())
+        else:
+            keys, locators = self._source.next_segment()
+            for row, key in enumerate(keys):
+                if key.startswith(self._prefix) and (leaf := self._leaf_of(key)) is not None and leaf.is_own:
+                    self._add(leaf, locators[row])
 
     def shrink(self) -> None:
         """Drops the last leaf, and lowers `end` to its start. There must be at least two leaves."""
-        while not (leaves := self._buckets[self._last]):
-            self._last -= 1
-        leaf = leaves.pop()
+        leaf = self._leaves.pop()
+        self._starts, _ = pop(self._starts)
         self.size -= leaf.size
-        for bucket in range(self._last, min(_BUCKETS, (point_of(self.end) >> _BUCKET_SHIFT) + 1)):
-            self._coverage[bucket] = _UNKNOWN
         self.end = leaf.start
+        if leaf in self._overfull:
+            self._overfull.remove(leaf)
 
-    def keys_from(self, start: bytes, end: bytes) -> tuple[list[str], bytes]:
-        """Returns the first few hundred keys of a range, unsorted, and the bound at which they end."""
-        end = min(end, self.end)
-        last = min(self._last, point_of(end) >> _BUCKET_SHIFT)
-        for bucket in range(point_of(start) >> _BUCKET_SHIFT, last + 1):
-            leaves = self._buckets[bucket]
-            if leaves:
-                leaf = leaves[bisect_right(leaves, start, key=_end_of)]
-                if leaf.start >= end:
-                    break
-                keys, guarantee = leaf.unpack(), start[:1]
-                if leaf.start < start or leaf.end > end:
-                    keys = [key for key in keys if start <= sort_key(guarantee, key) < end]
-                return keys, min(end, leaf.end)
-        return [], end
+    def entries_from(self, start: bytes, end: bytes) -> tuple[dict[bytes, bytes], bytes]:
+        """Returns the first few hundred stored entries of a range by key, and the bound at which they end."""
+        place = self._place_of(start)
+        end = min(end, self._end_of(place))
+        return self._find(self._leaves[place].locators, start, end), end
 
-    def _add(self, key: str, bucket: int) -> None:
-        coverage = self._coverage[bucket] or self._classify(bucket)
-        if coverage == _NONE:
-            return
-        leaves, place = self._buckets[bucket], 0
-        if coverage == _SOME or (leaves and len(leaves) > 1):
-            order = sort_key(bytes([bucket >> _BUCKET_BITS]), key)
-            if not self.start <= order < self.end:
+    def _find(self, locators: vec[i64], start: bytes, end: bytes) -> dict[bytes, bytes]:
+        """Checks each key again, because a locator can match other entries too."""
+        low, high = read_i64_be(start, 0), read_i64_be(end, 0)
+        keys, entries = self._source.find(locators)
+        found: dict[bytes, bytes] = {}
+        for row, key in enumerate(keys):
+            if key.startswith(self._prefix):
+                guarantee = self._guarantee_of(key)
+                order = _abbreviated(guarantee, key)
+                if low < order < high or (low <= order <= high and start <= sort_key(guarantee, key) < end):
+                    found[key] = entries[row]
+        return found
+
+    def _plan(self) -> None:
+        for _ in range(_LEAVES_PER_STEP):
+            point = point_of(self._planned)
+            is_own, end = self._arc_at(point)
+            if is_own or not self._leaves or self._leaves[-1].is_own:
+                self._leaves.append(_Leaf(self._planned, is_own))
+                self._starts = append(self._starts, read_i64_be(self._planned, 0))
+                self.size += self._leaves[-1].size
+            self._planned = bound_at(min(end, point + self._leaf_width) if is_own else end)
+            if self._planned >= self.end:
                 return
-            place = bisect_right(leaves or [], order, key=_end_of)
-        if not leaves:
-            leaves = [_Leaf(bound_at(bucket << _BUCKET_SHIFT), bound_at(bucket + 1 << _BUCKET_SHIFT))]
-            self._buckets[bucket], self._last = leaves, max(self._last, bucket)
-            self.size += leaves[0].size
-        leaf = leaves[place]
-        self.size += leaf.add(key.encode())
-        if leaf.count > _LEAF_KEYS or leaf.size > _LEAF_BYTES:
-            halves = leaf.halves()
-            leaves[place : place + 1] = halves
-            self.size += halves[0].size + halves[1].size - leaf.size
 
-    def _classify(self, bucket: int) -> int:
-        first, after = bucket << _BUCKET_SHIFT, bucket + 1 << _BUCKET_SHIFT
-        start, end = bound_at(first), bound_at(after)
-        coverage = _ALL if self.start <= start and end <= self.end else _SOME
-        if end <= self.start or start >= self.end or self._is_foreign(first, after):
-            coverage = _NONE
-        self._coverage[bucket] = coverage
-        return coverage
+    def _add(self, leaf: _Leaf, locator: i64) -> None:
+        count = len(leaf.locators)
+        if count % _GROWTH == 0:
+            leaf.locators = extend(vec[i64](capacity=count + _GROWTH), leaf.locators)
+            leaf.size += _GROWTH * _LOCATOR_BYTES
+            self.size += _GROWTH * _LOCATOR_BYTES
+        leaf.locators = append(leaf.locators, locator)
+        if count == MAX_LEAF_KEYS:
+            self._overfull.append(leaf)
+
+    def _split(self, leaf: _Leaf) -> None:
+        start, place = leaf.start, self._place_of(leaf.start)
+        locators: dict[bytes, int] = {}
+        for locator in leaf.locators:
+            for key in self._find(vec[i64]([locator]), start, self._end_of(place)):
+                locators[sort_key(start[0], key)] = locator
+        ordered = sorted(locators)
+        middle = len(ordered) // 2
+        halves = [_Leaf(start, True)]
+        if middle:  # Otherwise the entries have been removed meanwhile.
+            halves.append(_Leaf(ordered[middle], True))
+            lower = append(self._starts[: place + 1], read_i64_be(ordered[middle], 0))
+            self._starts = extend(lower, self._starts[place + 1 :])
+        self._leaves[place : place + 1] = halves
+        self.size += sum([half.size for half in halves]) - leaf.size
+        for row, order in enumerate(ordered):
+            self._add(halves[0 if row < middle else -1], locators[order])
+
+    def _leaf_of(self, key: bytes) -> _Leaf | None:
+        guarantee, starts = self._guarantee_of(key), self._starts
+        order, end = _abbreviated(guarantee, key), read_i64_be(self.end, 0)
+        if order < starts[0] or order > end:
+            return None
+        place: i64 = 0
+        count: i64 = len(starts)
+        while count > 1:  # A binary search without branches, which random keys would mispredict.
+            half = count >> 1
+            place += half & (starts[place + half] - order - 1) >> 63
+            count -= half
+        if starts[place] < order < end:
+            return self._leaves[place]
+        whole = sort_key(guarantee, key)
+        return self._leaves[self._place_of(whole)] if self.start <= whole < self.end else None
+
+    def _guarantee_of(self, key: bytes) -> int:
+        return int(self._namespaces.of(key.decode()).guarantee) if self._is_mixed else self._guarantee
+
+    def _place_of(self, bound: bytes) -> int:
+        return bisect_right(self._leaves, bound, key=_start_of) - 1
+
+    def _end_of(self, place: int) -> bytes:
+        return self._leaves[place + 1].start if place + 1 < len(self._leaves) else self.end

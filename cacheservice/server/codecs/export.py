@@ -4,22 +4,37 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_EXPORT_PARTITIONS
-from cacheservice.node.export.columns import COLUMNS, KINDS, PageWriter
+from cacheservice.node.export.columns import COLUMNS, KINDS, ColumnWriter, PageWriter
 from cacheservice.node.export.exporter import MAX_RANGES, Cursor
 from cacheservice.node.export.index import POINT_BYTES, bound_at
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.server.codecs import decode
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import ExportCursor
+from cacheservice.wire_format import tag, varint
 
 ID_BYTES = 16
 _MAX_TOKEN_BYTES = 256 * 1024
 _END = bound_at(len(Guarantee) << 64)
+
+
+class Page(NamedTuple):
+    """An ExportResponse whose columns may be serialised already, so that protobuf does not copy them."""
+
+    head: pb.ExportResponse
+    columns: Sequence[bytes] = ()
+
+    def parts(self) -> list[bytes]:
+        return [self.head.SerializeToString(), *self.columns]
+
+    def message(self) -> pb.ExportResponse:
+        return pb.ExportResponse.FromString(b"".join(self.parts()))
 
 
 def check(request: pb.ExportRequest) -> None:
@@ -70,15 +85,20 @@ def token_of(cursor: Cursor) -> bytes:
     ).SerializeToString()
 
 
-def page(writer: PageWriter, cursor: Cursor, next_node_id: str) -> pb.ExportResponse:
+def page(writer: PageWriter, cursor: Cursor, next_node_id: str) -> Page:
     response = pb.ExportResponse(rows=writer.rows, incomplete=cursor.is_incomplete)
     if cursor.unread:
         response.next_page_token, response.next_node_id = token_of(cursor), next_node_id
-    for column in writer.columns:
-        response.columns.add(
-            name=column.name,
-            data=column.data.getvalue(),
-            offsets=column.offsets.getvalue(),
-            list_offsets=column.list_offsets.getvalue(),
-        )
-    return response
+    return Page(response, [part for column in writer.columns for part in _column(column) if part])
+
+
+def _column(column: ColumnWriter) -> list[bytes]:
+    head = pb.ExportColumn(
+        name=column.name, offsets=column.offsets.getvalue(), list_offsets=column.list_offsets.getvalue()
+    )
+    data = _field(pb.ExportColumn.DATA_FIELD_NUMBER, column.pieces())
+    return _field(pb.ExportResponse.COLUMNS_FIELD_NUMBER, [head.SerializeToString(), *data])
+
+
+def _field(number: int, parts: list[bytes]) -> list[bytes]:
+    return [tag(number) + varint(sum(map(len, parts))), *parts]

@@ -151,4 +151,4 @@ class PeerServicer:
 
     async def _export(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.export.header)
-        return _Response(export=await self._exports.local_page(request.export.request))
+        return _Response(export=(await self._exports.local_page(request.export.request)).message())

@@ -2,26 +2,94 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 import pytest
 
-from cacheservice.node.export.index import KeyIndex, bound_at, sort_key
+from cacheservice.node.export.index import MAX_LEAF_KEYS, KeyIndex, bound_at, sort_key
 from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.store.entry import pack_plain
+from cacheservice.store.locators import Locators
+from cacheservice.store.store import Store
+from cacheservice.store.table import FINGERPRINT_BITS
+
+START, END = bound_at(0), bound_at(1 << 64)
+ENTRY = pack_plain(b"", 1, 0, 0)
+
+
+def store_of(keys: list[str]) -> Store:
+    store = Store(1 << 30)
+    store.set_many([(key, ENTRY) for key in keys])
+    return store
+
+
+def index_of(*stores: Store, start: bytes = START) -> KeyIndex:
+    return KeyIndex("k:", start, END, Locators(list(stores)), Namespaces(), lambda _: (True, 1 << 64), 2_000)
+
+
+def built(index: KeyIndex, max_bytes: int = 1 << 20) -> KeyIndex:
+    while not index.is_built:
+        index.build_step()
+        while index.size > max_bytes:
+            index.shrink()
+    return index
+
+
+def read(index: KeyIndex) -> list[bytes]:
+    start, found = index.start, []
+    while start < index.end:
+        some, start = index.entries_from(start, END)
+        assert len(some) <= MAX_LEAF_KEYS
+        found += sorted(sort_key(0, key) for key in some)
+    return found
+
+
+def in_order(keys: list[str]) -> list[bytes]:
+    return sorted(sort_key(0, key.encode()) for key in keys)
 
 
 @pytest.mark.parametrize("max_bytes", [12_000, 1 << 20])
 def test_passes_cover_a_hash_tag_whose_keys_do_not_fit(max_bytes: int) -> None:
     keys = [f"k:{{hot}}{number}é" for number in range(2_000)] + [f"k:{number}" for number in range(60)]
-    start, end, found = bound_at(0), bound_at(1 << 64), []
-    while start < end:
-        segments = iter([[*keys[first::9], "other"] for first in range(9)])
-        index = KeyIndex("k:", start, end, segments, Namespaces(), lambda _start, _end: False)
-        while not index.is_built:
-            index.build_step()
-            while index.size > max_bytes:
-                index.shrink()
+    stores = [store_of([*keys[first::5], "other"]) for first in range(5)]
+    start, found = START, []
+    while start < END:
+        index = built(index_of(*stores, start=start), max_bytes)
         assert start < index.end
-        while start < index.end:
-            some, start = index.keys_from(start, end)
-            assert len(some) <= 512
-            found += sorted(sort_key(b"\0", key) for key in some)
-    assert found == sorted(sort_key(b"\0", key) for key in keys)
+        found += read(index)
+        start = index.end
+    assert found == in_order(keys)
+
+
+@pytest.mark.parametrize("steps", [2, 3])
+def test_entries_are_found_after_their_segments_were_split_and_compacted(steps: int) -> None:
+    keys = [f"k:{number}" for number in range(1_400)]
+    store = store_of(keys)
+    index = index_of(store)
+    for _ in range(steps):
+        index.build_step()
+    store.delete_many(keys[::2])
+    store.reserve(10_000)
+    store.set_many([(f"other:{number}", ENTRY) for number in range(2_000)])
+    list(store.compact())
+    assert len(list(store.counts())) > 4
+    assert read(built(index)) == in_order(keys[1::2])
+
+
+def test_keys_with_the_same_locator_come_once_and_only_under_their_prefix() -> None:
+    def colliding(prefix: str) -> str:
+        return next(key for number in count() if hash(key := f"{prefix}{number}") % 2**FINGERPRINT_BITS == 0)
+
+    keys = [colliding(prefix) for prefix in ("k:{a}", "k:{a}-", "k:{b}")]
+    assert read(built(index_of(store_of([*keys, colliding("secret:{a}")])))) == in_order(keys)
+
+
+def test_a_leaf_may_lose_its_entries_before_it_is_split() -> None:
+    keys = [f"k:{{hot}}{number}" for number in range(MAX_LEAF_KEYS + 1)]
+    store = store_of(keys)
+    index = index_of(store)
+    index.build_step()
+    index.build_step()
+    assert not index.is_built
+    store.delete_many(keys[1:])
+    assert read(built(index)) == in_order(keys[:1])
