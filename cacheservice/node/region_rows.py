@@ -50,7 +50,7 @@ class Row:
         self.path = path
         """The regions that the change has passed, beginning with the one where it was made."""
         self.version = version
-        """The version of the key's entry in this cluster."""
+        """The version of the key's entry in this cluster; 0 for a removal that is handed on uncommitted."""
         self.serial = serial
         """The primary's latest version when it queued the row. Replicas trim their rows by it."""
         self.known = known

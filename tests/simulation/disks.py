@@ -18,9 +18,11 @@ from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.persistence.blocks import (
+    ENTRIES,
     FENCES,
     JOURNALED,
     OLDER,
+    REPLACED,
     JournalBlock,
     SnapshotBlock,
     SnapshotTime,
@@ -34,7 +36,7 @@ from cacheservice.persistence.recovery import (
 )
 from cacheservice.persistence.snapshot import AFTER_HANDOFF_SECONDS, ClusterStop, capture
 from cacheservice.server.config import Settings
-from cacheservice.store import Dictionary
+from cacheservice.store import Dictionary, version_of
 
 BLOCK_SECONDS = 0.001
 FLUSH_SECONDS = 0.5
@@ -94,6 +96,19 @@ class Disks:
         """As a volume that is gone."""
         for files in (self.snapshots, self.journals, self.votes, self._gaps):
             files.pop(node_id, None)
+
+    def outdate(self, node_id: str, is_current: Callable[[str, int], bool]) -> None:
+        """As the write-intent log: leaves only the entries of whose key and version `is_current` holds."""
+
+        def filtered(kind: str, rows: bytes) -> bytes:
+            if kind not in (ENTRIES, REPLACED):
+                return rows
+            return pack_rows(row for row in unpack_rows(rows) if is_current(row[0], version_of(row[1])))
+
+        if snapshot := self.snapshots.get(node_id):
+            snapshot.blocks[:] = [(*each[:3], filtered(each[1], each[3])) for each in snapshot.blocks]
+        for journal in self.journals.get(node_id, ()):
+            journal.blocks[:] = [(kind, filtered(kind, rows)) for kind, rows in journal.blocks]
 
     def vote_storage(self, node_id: str, namespaces: Namespaces) -> VoteStorage | None:
         async def save(vote: Vote) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections import Counter
 from time import process_time
 from unittest.mock import patch
 
@@ -27,28 +28,30 @@ def kind_of(seed: int) -> str:
     return rare if seed % 100 >= 98 else usual[seed // 2 % len(usual)]
 
 
-async def tell(kind: str, seed: int) -> tuple[list[str], list[BaseException]]:
-    """Returns the trace and the violations of a story."""
+async def tell(kind: str, seed: int) -> tuple[Story, list[BaseException]]:
+    """Returns a finished story and its violations."""
     life_ms = KINDS[kind].tombstone_seconds * 1_000
     with patch.multiple(tombstones, TOMBSTONE_MS=life_ms, FENCE_MS=life_ms):
         story = Story(KINDS[kind], seed)
         try:
-            return story.trace, await story.violations()
+            return story, await story.violations()
         finally:
             for region in story.regions.values():
                 region.stop()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(1, 34, 2), *in_simulation(range(34, 34 + SEEDS))])
+@pytest.mark.parametrize("seed", [*range(1, 42, 2), *in_simulation(range(42, 42 + SEEDS))])
 def test_promises_hold(seed: int) -> None:
-    _, violations = run(tell(kind_of(seed), seed))
+    story, violations = run(tell(kind_of(seed), seed))
     assert not violations, f"{kind_of(seed)} {seed}: {violations[0]!r}"
+    if KINDS[kind_of(seed)].plot is Story.long_cut:
+        assert any(each.startswith("cut beyond tombstones") for each in story.conditions)
 
 
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace() -> None:
-    assert run(tell("overflow", 0)) == run(tell("overflow", 0))
+    assert run(tell("overflow", 0))[0].trace == run(tell("overflow", 0))[0].trace
 
 
 @pytest.mark.simulation
@@ -63,14 +66,17 @@ def test_a_story_fails_without(rule: str) -> None:
 def main(kind: str, first: int, end: int | None = None) -> bool:
     """Returns whether any story has failed."""
     failures, seeds = 0, range(first, end or first + 1)
+    conditions: Counter[str] = Counter()
     for seed in seeds:
         name = kind_of(seed) if kind == "all" else kind
-        trace, violations = run(tell(name, seed))
+        story, violations = run(tell(name, seed))
+        conditions.update(story.conditions)
         failures += bool(violations)
         if end is None:
-            print(*trace, *map(repr, violations), sep="\n")
+            print(*story.trace, *map(repr, violations), sep="\n")
         elif violations:
             print(f"{name} {seed}: {violations[0]!r}", flush=True)
+    print(*(f"{name}: {count}" for name, count in sorted(conditions.items())), sep="; ")
     print(f"{failures} of {len(seeds)} stories failed, in {process_time():.0f} CPU seconds")
     return failures > 0
 

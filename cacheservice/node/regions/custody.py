@@ -18,7 +18,7 @@ from cacheservice.node.outbox.messages import BATCH_ROWS, TIMEOUT_MS, Action, Re
 from cacheservice.node.outbox.outbox import Outbox, Slot
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
-from cacheservice.node.region_rows import GAP, TAG, VALUE, Row
+from cacheservice.node.region_rows import GAP, REMOVAL, TAG, VALUE, Row
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
@@ -32,6 +32,10 @@ TRIM_ROWS = 2_000
 
 A trim is a call to each member. A failover repeats the rows that were acknowledged since the last one.
 """
+
+
+def _with_version(row: Row, version: int) -> Row:
+    return Row(row.kind, row.name, row.stamp, row.written, row.path, version, row.serial, row.known)
 
 
 class Custody:
@@ -144,6 +148,7 @@ class Custody:
             row, is_pending = slot.row, outbox.is_pending(slot)
             if row.kind < TAG and not self._ownership.is_primary(row.name):
                 if is_pending:
+                    row = _with_version(row, 0) if row.kind == REMOVAL and not slot.is_committed else row
                     released.append(row.reissued(0, outbox.known(slot)))
                 outbox.remove(slot)
             elif is_pending and (row.kind >= TAG or self._has_new_replica(row.name)):
@@ -162,11 +167,21 @@ class Custody:
             is_current = row.version == shard.version(row.name) and not row.is_same(slot.row)
             if not (is_current if row.kind == VALUE else row.stamp > slot.row.stamp):
                 return
+        if is_undone := self._is_undone(row):
+            row = _with_version(row, shard.next_version())
+            shard.remove(row.name, row.version)
         lingers = shard.namespaces.of(row.name).regions is RegionMode.COPY
         own = row.reissued(shard.version_above(row.stamp), row.known)
         slot = outbox.add(own, self._clock.now_ms(), lingers)
-        if outbox.is_pending(slot):
+        if is_undone or outbox.is_pending(slot):
             outbox.share(slot)
+
+    def _is_undone(self, row: Row) -> bool:
+        """Whether a failover may have kept another region's row, but lost its effect.
+
+        In the outbox, such a row would pass for applied, so its sender's next attempt would change nothing.
+        """
+        return len(row.path) > 1 and not 0 < row.version <= self._shard.version(row.name)
 
     def _merge(self, row: Row) -> None:
         """Merges another member's copy of a row that all members hold. The higher stamp wins."""

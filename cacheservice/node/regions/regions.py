@@ -29,6 +29,7 @@ from cacheservice.node.outbox.recorder import Recorder
 from cacheservice.node.primary import Primary
 from cacheservice.node.region_rows import GAP, TAG, WARMING, Row
 from cacheservice.node.regions.arrival import Arrival, removal
+from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.calls import Link, Members
 from cacheservice.node.regions.comparison import Comparison, differs
 from cacheservice.node.regions.custody import Custody
@@ -68,6 +69,7 @@ class Regions:
         self._ownership = ownership
         self._agreement = agreement
         self._primary = primary
+        self._authority = Authority(clock)
         self._has_joined = False
         self._unlisted: set[str] = set()
         self.was_empty = False
@@ -87,6 +89,7 @@ class Regions:
                 shard,
                 clock,
                 outbox,
+                self._authority,
                 link,
                 queue,
                 max_rows,
@@ -112,6 +115,7 @@ class Regions:
     def term_began(self, before: Configuration, *, has_served: bool, has_diverged: bool) -> None:
         """`has_served`: this node or its disk was a member before. `has_diverged`: it lost a partition."""
         current = self._ownership.configuration
+        self._authority.term_began(before, current)
         is_first = self._ownership.joined > 0 and not self._has_joined
         self._has_joined |= is_first
         is_founding = current.volatile.forks[0] == current.first_version
@@ -150,6 +154,7 @@ class Regions:
         except PeerUnreachable as failure:
             raise NotReady(str(failure)) from None
         if request.action is Action.DELIVER:
+            await self._authority.outwait_deposed()
             peer.status.received += len(request.rows) - len(response.refused)
         return response
 
@@ -161,6 +166,8 @@ class Regions:
         rows = request.rows
         match request.action:
             case Action.PULL:
+                if not self._authority.may_send_values():
+                    raise NotReady("the cluster may be split by a partition")
                 return self._warming.page(request.cursor)
             case Action.HOLD:
                 return Response([position for position, row in enumerate(rows) if not self._hold(row)])

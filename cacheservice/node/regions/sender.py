@@ -10,6 +10,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.outbox.messages import Action, Request
 from cacheservice.node.outbox.outbox import Outbox, Queue
 from cacheservice.node.region_rows import GAP
+from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import Batch
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link
 from cacheservice.node.shard.shard import Shard
@@ -32,6 +33,7 @@ class Sender:
         shard: Shard,
         clock: Clock,
         outbox: Outbox,
+        authority: Authority,
         link: Link,
         queue: Queue,
         max_rows: int,
@@ -47,6 +49,7 @@ class Sender:
         self._shard = shard
         self._clock = clock
         self._outbox = outbox
+        self._authority = authority
         self._link = link
         self._peer = link.peer
         self._queue = queue
@@ -65,7 +68,8 @@ class Sender:
                     queue.filled.clear()
                     await queue.filled.wait()
                 batch, clocks = Batch(self._shard, self._outbox, self._peer), self._link.clocks()
-                batch.fill(queue, self._max_rows, self._clock.now_ms(), not self._is_stopping())
+                with_values = self._authority.may_send_values() and not self._is_stopping()
+                batch.fill(queue, self._max_rows, self._clock.now_ms(), with_values)
                 self._in_flight.add(batch)
                 deliveries.create_task(self._deliver(batch, clocks))
                 await asyncio.sleep(0 if queue.slots else self._spacing_seconds())
@@ -81,6 +85,7 @@ class Sender:
         return len(self._in_flight) < limit and size < MAX_BYTES_IN_FLIGHT
 
     async def _deliver(self, batch: Batch, clocks: dict[int, int]) -> None:
+        await self._authority.outwait_deposed()
         peer, rows, sent_at = self._peer, batch.rows, self._clock.now_ms()
         try:
             response = await self._link.call(

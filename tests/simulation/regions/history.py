@@ -33,7 +33,7 @@ class Write:
 
 
 class History:
-    def __init__(self, clock_error: float, has_disks: bool) -> None:
+    def __init__(self, clock_error: float) -> None:
         """Concurrent writes less than `clock_error` seconds apart may win in either order."""
         self.writes: defaultdict[str, list[Write]] = defaultdict(list)
         self.served: defaultdict[str, dict[tuple[str, int], list[float]]] = defaultdict(dict)
@@ -44,9 +44,9 @@ class History:
         """By sender, receiver, and key or pattern: when a removal was sent, and when it was applied."""
         self.emptied: defaultdict[str, list[float]] = defaultdict(list)
         """By region: the times at which it lost all its nodes, and so all that it knew."""
+        self.setbacks: list[tuple[float, float]] = []
+        """When a node restarted with its wall clock set back, and how much of its files' age that hid."""
         self._clock_error = clock_error
-        self._expiry_error = clock_error if has_disks else 0
-        """A restarted node has another wall clock, by which it ages the entries on its disk."""
 
     def serve(self, region: str, key: str, value: int, time: float) -> None:
         self.served[key].setdefault((region, value), []).append(time)
@@ -61,7 +61,10 @@ class History:
     def _problem(self, key: str, write: Write, region: str, times: list[float]) -> str:
         if region != write.region and not key.startswith(COPY):
             return "of another region"
-        if times[-1] > write.expires + self._expiry_error:
+        hidden = max(
+            (seconds for time, seconds in self.setbacks if write.began < time < times[-1]), default=0
+        )
+        if times[-1] > write.expires + hidden:
             return f"at {times[-1]:.3f}, after its expiry"
         last_by_birth = {self._birth(region, time): time for time in times}
         for later in self.writes[key]:

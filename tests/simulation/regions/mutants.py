@@ -10,6 +10,7 @@ from cacheservice.node.outbox.recorder import Recorder
 from cacheservice.node.region_rows import Row
 from cacheservice.node.regions import regions
 from cacheservice.node.regions.arrival import Arrival
+from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import Batch
 from cacheservice.node.regions.custody import Custody
 from cacheservice.node.regions.warming import Warming
@@ -42,6 +43,9 @@ MUTANTS = {
     "rows-are-handed-on": Mutant(Custody, "_adopt", None, "ring"),
     "lost-rows-are-a-gap": Mutant(Custody, "_has_lost_rows", False, "lost-holders"),
     "one-death-is-no-gap": Mutant(Custody, "_has_lost_rows", True, "kill"),
+    "adopted-rows-are-applied": Mutant(Custody, "_is_undone", False, "deposed"),
+    "halves-send-no-values": Mutant(Authority, "may_send_values", True, "halves"),
+    "leases-are-outwaited": Mutant(Authority, "term_began", None, "paused"),
     "warming": Mutant(Warming, "begin", None, "warming"),
     "local-keys-are-spared": Mutant(invalidations, "spares", False, "regional"),
 }

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from contextvars import Context
 from dataclasses import dataclass, replace
+from itertools import combinations
 from typing import Any, TypeVar
 
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -15,11 +16,13 @@ from cacheservice.node.region_rows import PREFIX, REMOVAL, TAG
 from cacheservice.store.entry import shifted
 from tests.simulation.regions.history import History
 from tests.simulation.virtual_time import now
-from tests.simulation.world import World
+from tests.simulation.world import SimNode, World
 
 Message = TypeVar("Message", Request, Response)
 
 LATE_SECONDS = (0.2, 0.5, 1, 3, 8, 12)
+RESTORE_MS = 1_000
+"""More than a starting node takes to read its files."""
 
 
 @dataclass
@@ -65,6 +68,32 @@ class Region(World):
         """When all messages that this region has sent will have arrived."""
         self._everywhere = everywhere
         self._history = history
+        self._skews_ms: dict[str, int] = {}
+        self._is_split = False
+
+    def start(self, node_id: str) -> SimNode:
+        """Each process has another wall clock, by which it ages the entries on its disk."""
+        host = super().start(node_id)
+        if saved_at := self.disks.snapshot_ms(node_id):
+            setback_ms = self._skews_ms[node_id] - host.clock.skew_ms
+            age_ms = host.clock.wall_ms() + setback_ms - saved_at + RESTORE_MS
+            self._history.setbacks.append((now(), max(0, min(setback_ms, age_ms)) / 1_000))
+        self._skews_ms[node_id] = host.clock.skew_ms
+        return host
+
+    def kill(self, node_id: str, *, loses_power: bool) -> None:
+        """A killed process leaves its unchanged entries on the disk, and a loss of power leaves none."""
+        shard = self.nodes[node_id].node.shard
+        self.disks.outdate(node_id, lambda key, version: not loses_power and shard.version(key) == version)
+        self.crash(node_id)
+
+    def is_split(self) -> bool:
+        """Whether two halves have gone on without each other, and are not reconciled yet. Poll it."""
+        terms = [host.node.ownership.configuration for host in self.nodes.values()]
+        sides = [each.members for each in terms if each.term]
+        has_halves = any(one.isdisjoint(other) for one, other in combinations(sides, 2))
+        self._is_split = has_halves or (self._is_split and not all(each.is_stable for each in terms))
+        return self._is_split
 
     def note(self, what: str) -> None:
         super().note(f"{self.name} {what}")

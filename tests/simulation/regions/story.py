@@ -9,7 +9,9 @@ from itertools import permutations
 from random import Random
 from typing import Any
 
+from cacheservice.node.cluster.agreement import LEASE_MS
 from cacheservice.node.outbox.messages import RegionsConfig
+from cacheservice.node.region_rows import GAP
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.history import Violation
@@ -17,6 +19,7 @@ from tests.simulation.regions.history import COPY, INVALIDATE, LOCAL, History
 from tests.simulation.regions.region import Region
 from tests.simulation.regions.workload import GROUPS, KEYS, Workload, served_by
 from tests.simulation.virtual_time import now
+from tests.simulation.world import SimNode
 
 NAMES = ("eu", "us", "asia")
 AUDIT_SECONDS = 0.2
@@ -39,7 +42,7 @@ class Kind:
     max_bytes: Sequence[int] = (AMPLE_BYTES, AMPLE_BYTES, 4_000)
     may_lose_rows: bool = False
     has_disks: bool = False
-    journal: JournalMode = JournalMode.NONE
+    loses_power: bool = False
     tombstone_seconds: int = 5
     """How long tombstones and fences live."""
 
@@ -51,15 +54,22 @@ class Story:
         self.trace: list[str] = []
         self.regions: dict[str, Region] = {}
         names, skew_ms = NAMES[: 2 + seed % 2], random.choice((0, 500, 3_600_000))
-        self._history = History(2 * skew_ms / 1_000 + 0.002, kind.has_disks)
+        self._history = History(2 * skew_ms / 1_000 + 0.002)
         self._queue_bytes = random.choice(kind.queue_bytes)
-        policies = {
-            mode.name.lower(): NamespacePolicy(journal=kind.journal, regions=mode) for mode in RegionMode
-        }
+        journal = (
+            random.choice((JournalMode.NONE, JournalMode.SECOND)) if kind.has_disks else JournalMode.NONE
+        )
+        policies = {mode.name.lower(): NamespacePolicy(journal=journal, regions=mode) for mode in RegionMode}
         for name in names:
             region = self.regions[name] = Region(
                 random.getrandbits(32),
-                RegionsConfig(name, tuple(each for each in names if each != name), self._queue_bytes),
+                RegionsConfig(
+                    name,
+                    tuple(each for each in names if each != name),
+                    self._queue_bytes,
+                    lingering_bytes=self._queue_bytes // 2,
+                    backup_bytes=self._queue_bytes,
+                ),
                 self.regions,
                 self._history,
                 max_skew_ms=skew_ms,
@@ -73,8 +83,10 @@ class Story:
                 region.start(f"n{number + 1}")
         self._victim = self.regions[NAMES[0]]
         self._workload = Workload(self.regions, self._history, Random(random.random()))
-        self._excused_until = dict.fromkeys(names, 0.0)
-        """Until when each region may serve stale values, by the promises of a single cluster."""
+        self._excused_until: dict[SimNode, float] = {}
+        """A deposed node serves its own clients until its lease ends, as it does without regions."""
+        self.conditions = {f"{len(names)} regions"}
+        """The hardships that were observed, as opposed to planned."""
 
     # Plots.
 
@@ -155,30 +167,50 @@ class Story:
 
     async def stall(self) -> None:
         """A node stands still or loses its cluster, and is deposed. It still reaches the other regions."""
+        seconds = self._random.choice((0.8, 2, 4, 9))
+        fault = self._depose(still=seconds) if self._random.random() < 0.5 else self._depose(cut=seconds)
+        await self._with_link_fault(fault)
 
-        async def depose() -> None:
-            region, seconds = self._victim, self._random.choice((0.8, 2, 4, 9))
-            host, *others = self._random.sample(list(region.nodes.values()), len(region.nodes))
-            if self._random.random() < 0.5:
-                self._excused_until[region.name] = now() + seconds + 1
-                await region.stand_still(host, seconds)
-            else:
-                # Of two nodes both go on, and each may send a value that the other has seen replaced.
-                for name in self.regions if len(others) == 1 else [region.name]:
-                    self._excused_until[name] = now() + seconds + 5
-                region.note(f"{host.node_id} is cut off for {seconds} s")
-                region.network.part([host.address], [other.address for other in others])
-                await asyncio.sleep(seconds)
-                region.network.cut.clear()
+    async def deposed(self) -> None:
+        """A node loses its cluster with values in its queue, whose keys are then deleted without it."""
+        random, (here, there, *_) = self._random, self.regions
+        keys = [key for key in KEYS if key.startswith(COPY)]
+        self._set_links([(here, there)], "refuses", True)
+        await asyncio.gather(*(self._workload.set(here, key) for key in keys))
+        await self._pause(1)
+        async with asyncio.TaskGroup() as events:
+            events.create_task(self._depose(cut=6))
+            for key in keys:
+                events.create_task(self._workload.delete(random.choice((here, there)), key))
+                await asyncio.sleep(0.02)
+            await asyncio.sleep(random.choice((0, 0, 3)))
+            self._set_links([(here, there)], "refuses", False)
 
-        await self._with_link_fault(depose())
+    async def paused(self) -> None:
+        """A node stands still with values in its queue. It wakes up deposed, but before its lease ends."""
+        workload, here = self._workload, self._victim.name
+        keys = [key for key in KEYS if key.startswith(COPY)]
+        for region in self.regions.values():  # All must happen within the lease.
+            region.network.max_delay_ms = 1
+            for link in region.links.values():
+                link.delay = 0.002
+        for _ in range(2):  # The first round measures the other regions' clocks.
+            await asyncio.sleep(self._random.uniform(0.5, 1))
+            await asyncio.gather(*(workload.set(here, key) for key in keys))
+        stall = self._depose(still=self._random.uniform(0.6, 0.9), cut=1.5)
+        await asyncio.gather(stall, *(workload.delete(here, key) for key in keys))
 
     async def lost_holders(self) -> None:
         """Two of three nodes die, and with them all copies of some rows."""
         await self._with_link_fault(self._restart(2))
 
     async def all_crash(self) -> None:
-        await self._with_link_fault(self._restart(len(self._victim.nodes)))
+        region = self._victim
+        if self._kind.has_disks:
+            await asyncio.gather(
+                *(region.disks.write(each.node, each.clock) for each in region.nodes.values())
+            )
+        await self._with_link_fault(self._restart(len(region.nodes)))
 
     async def full_stop(self) -> None:
         """All nodes stop in order, and return with their snapshots."""
@@ -261,6 +293,20 @@ class Story:
         self._set_links(pairs, fault, False)
         await self._pause(2)
 
+    async def _depose(self, *, still: float = 0, cut: float = 0) -> None:
+        """For so many seconds from now, a node stands still, and is cut off from its cluster."""
+        region = self._victim
+        host, *others = self._random.sample(list(region.nodes.values()), len(region.nodes))
+        for each in [host, *others] if len(others) == 1 else [host]:  # Of two, either may depose the other.
+            self._excused_until[each] = now() + LEASE_MS / 1_000
+        if cut:
+            region.note(f"{host.node_id} is cut off for {cut} s")
+            region.network.part([host.address], [other.address for other in others])
+        if still:
+            await region.stand_still(host, still)
+        await asyncio.sleep(cut - still)
+        region.network.cut.clear()
+
     async def _disorder(self, seconds: float) -> None:
         pairs = list(permutations(self.regions, 2))
         self._set_links(pairs, "disorder", self._random.choice((0.05, 0.2)))
@@ -275,7 +321,7 @@ class Story:
     async def _restart(self, count: int) -> None:
         node_ids = self._random.sample(list(self._victim.nodes), count)
         for node_id in node_ids:
-            self._victim.crash(node_id)
+            self._victim.kill(node_id, loses_power=self._kind.loses_power)
         if not (self._victim.nodes or self._kind.has_disks):
             self._history.emptied[self._victim.name].append(now())
         await self._start(node_ids)
@@ -303,6 +349,9 @@ class Story:
         await asyncio.gather(
             *(self._workload.load(name, key) for name in NAMES[1 : len(self.regions)] for key in loaded)
         )
+        clocks = [region.nodes["n1"].clock.wall_ms() for region in self.regions.values()]
+        if max(clocks) - min(clocks) > 60_000:
+            self.conditions.add("clocks over a minute apart")
         await self._kind.plot(self)
         ended = now()
         await self._until_silent()
@@ -321,35 +370,51 @@ class Story:
         """Keeps recording what is served and which regions are in contact, and checks the queues."""
         regions, history = self.regions, self._history
         sound_since = dict.fromkeys(permutations(regions, 2), now())
+        open_at = dict(sound_since)
         while True:
             await asyncio.sleep(AUDIT_SECONDS)
             time, whole = now(), set()
             for name, region in regions.items():
                 self._check_queues(region)
-                if time < self._excused_until[name]:
+                if region.is_split():  # Its halves miss each other's changes. No other region may suffer.
+                    self.conditions.add("split region")
                     continue
                 if region.nodes and region.is_whole():
                     whole.add(name)
                 for host in region.nodes.values():
-                    for key, value in served_by(host).items():
-                        history.serve(name, key, value, time)
+                    if time > self._excused_until.get(host, 0):
+                        for key, value in served_by(host).items():
+                            history.serve(name, key, value, time)
             for (one, other), since in sound_since.items():
                 links = regions[one].links[other], regions[other].links[one]
+                if not (links[0].is_cut or links[0].refuses):
+                    open_at[one, other] = time
+                elif time - open_at[one, other] > self._kind.tombstone_seconds + 1:
+                    self.conditions.add(f"cut beyond tombstones of {self._kind.tombstone_seconds} s")
                 if not ({one, other} <= whole and all(link.is_sound() for link in links)):
                     sound_since[one, other] = time
                 elif time - since >= DUE_SECONDS:
                     history.contacts[one, other].append((time - DUE_SECONDS, time))
 
     def _check_queues(self, region: Region) -> None:
+        for host in region.nodes.values():
+            assert host.node.regions is not None
+            outbox = host.node.regions.outbox
+            pending = {slot for peer in outbox.peers for slot in peer.pending}
+            # Gaps and warmings are never dropped, so their number is the bound: one for a pair of regions.
+            tasks = [
+                (each.row.kind, each.row.path[0], each.row.name) for each in pending if each.row.kind >= GAP
+            ]
+            size = sum(each.size for each in pending if each.row.kind < GAP)
+            if size > self._queue_bytes or len(set(tasks)) < len(tasks):
+                raise Violation(f"the queue of {region.name} exceeds its limit: {size} bytes and {tasks}")
         for status in region.statuses():
-            # The rows of gaps come on top, because they are never dropped.
-            if status.queued_bytes > self._queue_bytes + 2 * ROW_BYTES * status.has_gap:
-                raise Violation(f"the queue of {region.name} exceeds its limit: {status}")
-            if status.has_gap and self._queue_bytes == AMPLE_BYTES and not self._kind.may_lose_rows:
-                raise Violation(f"{region.name} has a needless gap at {now():.3f}: {status}")
+            if status.has_gap:
+                self.conditions.add("gap")
+                if self._queue_bytes == AMPLE_BYTES and not self._kind.may_lose_rows:
+                    raise Violation(f"{region.name} has a needless gap at {now():.3f}: {status}")
 
     async def _until_silent(self, seconds: float = SILENT_SECONDS) -> None:
-        await asyncio.sleep(max(self._excused_until.values()) - now())
         for region in self.regions.values():
             await region.until_whole(RECOVERY_SECONDS)
         began, since, sent = now(), now(), self._rows_sent()
@@ -424,10 +489,14 @@ KINDS = {
     "rolling-restart": Kind(Story.rolling_restart, nodes=(2, 3), queue_bytes=(AMPLE_BYTES, 5_000)),
     "ring": Kind(Story.ring),
     "stall": Kind(Story.stall, nodes=(2, 3, 3), may_lose_rows=True, tombstone_seconds=600),
+    "deposed": Kind(Story.deposed, nodes=(3,), may_lose_rows=True, tombstone_seconds=600),
+    "halves": Kind(Story.deposed, nodes=(2,), may_lose_rows=True, tombstone_seconds=600),
+    "paused": Kind(Story.paused, nodes=(3,), may_lose_rows=True),
     "lost-holders": Kind(Story.lost_holders, nodes=(3,), may_lose_rows=True),
     "emptied": Kind(Story.all_crash),
+    "all-killed": Kind(Story.all_crash, may_lose_rows=True, has_disks=True, tombstone_seconds=600),
     "power-cut": Kind(
-        Story.all_crash, may_lose_rows=True, has_disks=True, journal=JournalMode.WRITE, tombstone_seconds=600
+        Story.all_crash, may_lose_rows=True, has_disks=True, loses_power=True, tombstone_seconds=600
     ),
     "full-stop": Kind(Story.full_stop, may_lose_rows=True, has_disks=True, tombstone_seconds=600),
     "warming": Kind(Story.warming, max_bytes=(AMPLE_BYTES,)),

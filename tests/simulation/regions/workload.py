@@ -30,8 +30,7 @@ KEYS = [group + name for group in GROUPS for name in ("plain", "touched", "hash"
 TAGS = ("red", "green", "blue")
 TIMEOUT_MS = 1_500
 BURSTS_PER_SECOND = 7
-MAX_TRANSIT_SECONDS = 2
-"""Time by which a copy may outlive its original."""
+ROUNDING_SECONDS = 0.005
 _NUMBER = re.compile(rb"<(\d+)>")
 
 
@@ -96,7 +95,7 @@ class Workload:
             operation = Set(key, self._encode(write), ttl_ms, tags=self._tag(write))
         self._end(key, write, await self.execute(region, operation))
         if ttl_ms:
-            write.expires = write.ended + ttl_ms / 1_000 + MAX_TRANSIT_SECONDS
+            write.expires = write.ended + ttl_ms / 1_000 + ROUNDING_SECONDS
         return write
 
     async def set_together(self, region: str, *keys: str) -> None:
