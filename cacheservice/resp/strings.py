@@ -52,11 +52,11 @@ def set_(db: Database, args: list[bytes]) -> Reply:
     condition, expected = options.get("condition", _UNSET)
     expiry, time = options.get("expiry", _UNSET)
     ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in TIMES else 0
+    if condition == b"nx":
+        db.keyspace.check_nx(db.key(name))
     old = db.get(name) if "get" in options or condition == b"ifeq" else None
     if condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected):
         return old if "get" in options else None
-    if condition == b"nx":
-        db.keyspace.warn_if_shared_lock(db.key(name))
     if expiry == b"keepttl":
         db.update(name, args[2])
     elif expiry and ttl_ms <= 0:
@@ -100,10 +100,11 @@ def mset(db: Database, args: list[bytes]) -> Reply:
 @command("setnx", 3, writes=FIRST)
 @command("msetnx", -3, writes=slice(1, None, 2), differences=ONE_TAG)
 def msetnx(db: Database, args: list[bytes]) -> Reply:
+    for name in args[1:-1:2]:
+        db.keyspace.check_nx(db.key(name))
     if len(args) % 2 and any(db.kind(name) for name in args[1::2]):
         return 0
     mset(db, args)
-    db.keyspace.warn_if_shared_lock(db.key(args[1]))
     return 1
 
 

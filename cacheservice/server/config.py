@@ -136,6 +136,9 @@ class LoadSettings(BaseModel):
     redis_load_wait_seconds: Annotated[float, Field(ge=0, le=60, allow_inf_nan=False)] = 0
     """Stampede protection for Redis clients: how long a GET that misses waits for the SET of the caller that
     missed first. 0.5 suits most programs; 0 disables this."""
+    redis_nx_is_fill: bool = False
+    """Declares that SET NX, SETNX and MSETNX only fill the cache, and take no locks. Without it, a namespace
+    that is replicated between regions refuses them."""
     settle_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 0
     """The longest lag of the database replicas that values are loaded from. A value that is loaded within
     this time after a deletion or invalidation is cached only until this time ends; 0 disables this."""

@@ -139,6 +139,7 @@ def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
         absent_ttl_ms=_milliseconds(settings.absent_ttl_seconds),
         early_refresh=settings.early_refresh,
         load_wait_ms=_milliseconds(settings.redis_load_wait_seconds),
+        nx_is_fill=settings.redis_nx_is_fill,
         settle_ms=_milliseconds(settings.settle_seconds),
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),

@@ -22,6 +22,7 @@ data_dir = "{folder}"
 redis_listen = "127.0.0.1:{redis_port}"
 regions.{peer}.address = "{address}"
 namespaces.user.regions = "copy"
+namespaces.user.redis_nx_is_fill = true
 namespaces.page = {{regions = "invalidate", redis_load_wait_seconds = 1}}
 """
 SMALLER = """
@@ -69,18 +70,24 @@ def test_redis_clients_and_a_value_that_is_too_large(pair: Pair) -> None:
         SyncClient(pair[1].address, timeout=30) as us,
         Redis.from_url(pair[1].redis_url) as us_redis,
     ):
-        increments: list[Callable[[str], object]] = [
+        regional: list[Callable[[str], object]] = [
             eu.incr,
+            eu.incrbyfloat,
+            native.incr,
+            lambda key: native.lock(key, 30, wait=0).acquire(),
+            lambda key: native.rate_limit(key, 1, 1),
+            lambda key: eu.lock(key, 30).acquire(),
+            lambda key: eu.setnx(key, "a"),
             lambda key: eu.hincrby(key, "a"),
             lambda key: eu.hincrbyfloat(key, "a"),
             lambda key: eu.zincrby(key, 1, "a"),
             lambda key: native.hash(key).incr("a"),
             lambda key: native.sorted_set(key).incr("a"),
         ]
-        for number, increment in enumerate(increments):
-            increment(f"local:{number}")
+        for number, call in enumerate(regional):
+            call(f"local:{number}")
             with pytest.raises((ResponseError, InvalidArgument), match='regions = "local"'):
-                increment("user:counter")
+                call("page:regional")
 
         us.get_or_load("page:1", lambda _: b"old", ttl=600)
         assert eu.get("page:1") is None
@@ -90,7 +97,6 @@ def test_redis_clients_and_a_value_that_is_too_large(pair: Pair) -> None:
         for key in ("user:1", "user:2"):
             assert eu.set(key, "old", nx=True)
         wait_until(lambda: us.get("user:1"), "the value arrives")
-        assert pair[0].log.read_text().count("SET NX") == 1
         assert us_redis.ttl("user:1") in range(1, 601)
         eu.set("user:1", bytes(7 << 20))
         wait_until(lambda: us.get("user:1") is None, "the old value is removed")

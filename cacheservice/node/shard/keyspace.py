@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from random import Random
 from typing import Final
 
@@ -16,8 +15,6 @@ from cacheservice.node.operations import Transaction
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard, next_expiry_ms
 from cacheservice.store import Entry, Packed, unpack, value_start
-
-_log = logging.getLogger(__name__)
 
 _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
 
@@ -121,15 +118,12 @@ class Keyspace:
         """Raises InvalidArgument if another region could replace the key, and so undo increments."""
         self._shard.namespaces.check_local(key)
 
-    def warn_if_shared_lock(self, key: str) -> None:
-        """Logs, once, that a write which may be a lock travels. It may as well fill the cache."""
-        shard = self._shard
-        if shard.namespaces.of(key).regions is not RegionMode.LOCAL and not shard.has_warned_of_lock:
-            shard.has_warned_of_lock = True
-            _log.warning(
-                "SET NX in a namespace that is replicated between regions: if it takes a lock, "
-                'move the key to a namespace with regions = "local"'
-            )
+    def check_nx(self, key: str) -> None:
+        """Raises InvalidArgument if SET NX may take a lock that another region could replace or remove."""
+        policy = self._shard.namespaces.of(key)
+        if policy.regions is not RegionMode.LOCAL and not policy.nx_is_fill:
+            bound = 'in a namespace with regions = "local" for SET NX, or redis_nx_is_fill if it is no lock'
+            raise InvalidArgument.of("key", bound, format_key(key))
 
     def check_value_size(self, size: int) -> None:
         """Raises InvalidArgument if a value of `size` bytes would be too large."""

@@ -76,6 +76,8 @@ class NamespacePolicy:
     is_strict: bool = False
     """Whether all operations on a key are linearizable, and entries are never evicted."""
     regions: RegionMode = RegionMode.LOCAL
+    nx_is_fill: bool = False
+    """Whether SET NX takes no locks here, and so may travel to other regions."""
 
     @property
     def guarantee(self) -> Guarantee:

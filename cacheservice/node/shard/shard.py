@@ -172,7 +172,6 @@ class Shard:
         self.max_value_bytes = max_value_bytes
         self.random = random
         self._node_id = node_id
-        self.has_warned_of_lock = False
         self.namespaces = namespaces
         self.has_strict = namespaces.any_strict
         for name, policy in [("", namespaces.default), *namespaces.by_name.items()]:
