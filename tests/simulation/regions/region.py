@@ -92,7 +92,8 @@ class Region(World):
         terms = [host.node.ownership.configuration for host in self.nodes.values()]
         sides = [each.members for each in terms if each.term]
         has_halves = any(one.isdisjoint(other) for one, other in combinations(sides, 2))
-        self._is_split = has_halves or (self._is_split and not all(each.is_stable for each in terms))
+        is_united = all(each.is_stable and each.members == self.nodes.keys() for each in terms)
+        self._is_split = has_halves or (self._is_split and not is_united)
         return self._is_split
 
     def note(self, what: str) -> None:

@@ -197,7 +197,9 @@ class Story:
         for _ in range(2):  # The first round measures the other regions' clocks.
             await asyncio.sleep(self._random.uniform(0.5, 1))
             await asyncio.gather(*(workload.set(here, key) for key in keys))
-        stall = self._depose(still=self._random.uniform(0.6, 0.9), cut=1.5)
+        await asyncio.sleep(0.007)  # One batch is acknowledged, and the next is being collected.
+        stall = asyncio.create_task(self._depose(still=self._random.uniform(0.75, 0.9), cut=1.5))
+        await asyncio.sleep(0.55)  # Until about the failover.
         await asyncio.gather(stall, *(workload.delete(here, key) for key in keys))
 
     async def lost_holders(self) -> None:
