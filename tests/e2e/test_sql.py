@@ -162,6 +162,19 @@ def test_codecs_and_compression(node: ProcessCluster) -> None:
         assert contents(cache, stored(cache, b"1", b"2")) == [(1,), (2,)]
 
 
+def test_compressed_values_expand_a_few_at_a_time(node: ProcessCluster) -> None:
+    with SyncClient(node.addresses, compress_above=100, timeout=60) as cache:
+        table = cache.table(stored(cache, *[b"x" * 100_000] * 600), format="text")
+        sizes = [len(batch) for batch in table.reader()]
+    assert sum(sizes) == 600
+    assert max(sizes) < 100
+
+
+def test_a_field_that_cannot_be_decoded_hides_no_other(cache: SyncClient) -> None:
+    prefix = stored(cache, b'{"a":1e400,"b":1}', b'{"c":2}')
+    assert contents(cache, prefix) == [("1e400", 1, None), (None, None, 2)]
+
+
 def test_collections(cache: SyncClient) -> None:
     cache.hash("c:h1").set({"n": b"1", "zip": b"007"})
     cache.hash("c:h2").set({"n": b"2"})

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 from operator import attrgetter, methodcaller
 from typing import Any, Literal
@@ -21,6 +21,8 @@ Format = Literal["json", "msgpack", "text"]
 Misfit = Callable[[int, str], None]
 """Takes a row's position, and what is wrong with it."""
 
+_COMPRESSED_SLICE_BYTES = 32 * 1024
+"""zlib expands data about 1,000 times at most."""
 _TYPED_START = '{"schema":"'
 _TYPED = r'(?s)^\{"schema":"[0-9a-f]{16}","value":(.*)\}$'
 """What PydanticCodec puts around a value."""
@@ -39,6 +41,21 @@ def each(function: Callable[[Any], Any], values: list[Any], misfit: Misfit, defa
                 misfit(len(results), str(error))
             results.append(default)
     return results
+
+
+def in_slices(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+    """Halves a batch with compressed values until each part is small, or a single entry."""
+    if len(batch) > 1 and batch.nbytes > _COMPRESSED_SLICE_BYTES and _has_compressed(batch):
+        for start, end in (0, len(batch) // 2), (len(batch) // 2, len(batch)):
+            yield from in_slices(batch.take(pa.arange(start, end)))  # A view would keep all list items.
+    else:
+        yield batch
+
+
+def _has_compressed(batch: pa.RecordBatch) -> bool:
+    if "elements" in batch.schema.names:
+        return bool(pc.starts_with(batch["elements"].values, COMPRESSED).true_count)
+    return "value" in batch.schema.names and bool(pc.starts_with(batch["value"], COMPRESSED).true_count)
 
 
 def unwrap(stored: pa.Array, form: Format, misfit: Misfit) -> list[bytes | None]:

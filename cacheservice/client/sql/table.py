@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 
 from cacheservice.client.export import Partition
 from cacheservice.client.sql.columns import Inference, arrow_type, to_array
-from cacheservice.client.sql.decoding import Format, Misfit, fields, unwrap, whole
+from cacheservice.client.sql.decoding import Format, Misfit, each, fields, in_slices, unwrap, whole
 from cacheservice.client.sql.source import METADATA, Connect, Reading, Report
 from cacheservice.client.values.arguments import checked_text
 from cacheservice.errors import InvalidArgument
@@ -203,8 +203,14 @@ class Table:
                 yield text, self._whole(_hash_field(batch, text), None, _ignore)
             return
         stored = batch[_CONTENT[self.kind]]
-        values = self._whole(stored if self.kind == "value" else stored.values, None, _ignore)
+        encoded = self._encoded(stored if self.kind == "value" else stored.values, None, _ignore)
+        failed: list[bytes | None] = []
+        values = whole(encoded, self._format, None, lambda row, _: failed.append(encoded[row]))
         yield None, values
+        # A read skips the fields that it does not need, so it may succeed with these rows.
+        split = getattr(msgspec, self._format).Decoder(dict[str, msgspec.Raw]).decode
+        for found in each(split, failed, _ignore, {}):
+            yield from ((name, whole([raw], self._format, None, _ignore)) for name, raw in found.items())
         objects = list(filter(dict.__instancecheck__, values))
         for name in filter(str.__instancecheck__, set(chain.from_iterable(objects))):
             yield name, list(map(dict.get, objects, repeat(name)))
@@ -216,7 +222,7 @@ class Table:
         return ["members", "elements"] if self.kind == "hash" else [_CONTENT[self.kind]]
 
     def _export(self, reading: Reading, columns: Iterable[str]) -> Generator[pa.RecordBatch]:
-        return reading.export(
+        batches = reading.export(
             self._connect,
             self.prefix,
             list(dict.fromkeys(columns)),
@@ -224,6 +230,9 @@ class Table:
             partition=self.partition,
             partial=self.partial,
         )
+        with closing(batches):
+            for batch in batches:
+                yield from in_slices(batch)
 
     def _batches(self, schema: pa.Schema, reading: Reading) -> Iterator[pa.RecordBatch]:
         wanted = {column: name for column, name in self._fields.items() if column in schema.names}
