@@ -16,6 +16,8 @@ from cacheservice.v1.cache_pb2 import ExportRequest, ExportResponse
 PAGE_BYTES = 1 << 20
 ATTEMPT_MS = 2_000
 RETRY_MS = 100
+_MIN_ROW_BYTES = 8
+"""The least that a row with a column takes of a page. So a page uses at most a second of a caller's rate."""
 
 
 class ClusterExport:
@@ -31,13 +33,13 @@ class ClusterExport:
         self._forward = forward
         self._page_bytes = min(PAGE_BYTES, max_response_bytes // 2)
 
-    async def page(self, request: ExportRequest, timeout_ms: int) -> codec.Page:
+    async def page(self, request: ExportRequest, timeout_ms: int, rows_per_second: int = 0) -> codec.Page:
         """Returns the next page for a checked request. If its primary fails, waits for the next one."""
         node = self._node
         deadline = node.now_ms() + timeout_ms * 4 // 5  # Leaves time to tell the caller why.
         while True:
             await node.listing.configuration(0, deadline)
-            request.page_token = request.page_token or self._first_token(request)
+            request.page_token = request.page_token or self._first_token(request, rows_per_second)
             primary = node.exporter.next_node(codec.cursor_of(request))
             try:
                 if primary == node.node_id:
@@ -57,14 +59,23 @@ class ClusterExport:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
         codec.check(request)
         cursor, exporter = codec.cursor_of(request), self._node.exporter
-        writer = PageWriter(self._node.shard, list(request.columns), list(request.kinds), self._page_bytes)
+        size = min(self._page_bytes, cursor.rows_per_second * _MIN_ROW_BYTES or self._page_bytes)
+        writer = PageWriter(self._node.shard, list(request.columns), list(request.kinds), size)
         await exporter.fill(cursor, writer)
         return codec.page(writer, cursor, exporter.next_node(cursor))
 
-    def _first_token(self, request: ExportRequest) -> bytes:
+    def _first_token(self, request: ExportRequest, rows_per_second: int) -> bytes:
         node, prefix = self._node, request.prefix
         unread = node.exporter.ranges_of(prefix, request.partition, request.partition_count or 1)
         history = node.ownership.configuration.history
         return codec.token_of(
-            Cursor(token_bytes(codec.ID_BYTES), prefix, request.allow_partial, history, unread)
+            Cursor(
+                token_bytes(codec.ID_BYTES),
+                prefix,
+                request.allow_partial,
+                history,
+                unread,
+                False,
+                rows_per_second,
+            )
         )

@@ -283,7 +283,7 @@ class Gateway:
         export_codec.check(request)
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "read", request.prefix)
-        reading = self._exports.page(request, timeout)
+        reading = self._exports.page(request, timeout, self._access.rate_of(caller))
         page: MaybeDeferred[export_codec.Page] = self._in_flight(caller, self._coordinator.spawn(reading))
         return then(page, partial(self._finish_export, caller))
 

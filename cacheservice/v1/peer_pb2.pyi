@@ -1560,6 +1560,7 @@ class ExportCursor(_message.Message):
     LOST_IN_FIELD_NUMBER: _builtins.int
     BOUNDS_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
+    ROWS_PER_SECOND_FIELD_NUMBER: _builtins.int
     export_id: _builtins.bytes
     """16 random bytes, by which nodes find their index for the export."""
     founded: _builtins.int
@@ -1568,6 +1569,8 @@ class ExportCursor(_message.Message):
     """Configuration.lost_in at the export's start."""
     incomplete: _builtins.bool
     """Whether entries may have been left out."""
+    rows_per_second: _builtins.int
+    """The caller's rate limit at the export's start, which bounds the pages; 0 for none."""
     @_builtins.property
     def bounds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The start and end of up to 1,024 unread ranges, ascending: guarantee (1 byte), ring position (8 bytes), key."""
@@ -1580,10 +1583,11 @@ class ExportCursor(_message.Message):
         lost_in: _builtins.int = ...,
         bounds: _abc.Iterable[_builtins.bytes] | None = ...,
         incomplete: _builtins.bool = ...,
+        rows_per_second: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "incomplete", b"incomplete", "lost_in", b"lost_in"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "incomplete", b"incomplete", "lost_in", b"lost_in", "rows_per_second", b"rows_per_second"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,6 +53,8 @@ class Cursor:
     unread: deque[tuple[bytes, bytes]]
     """Ascending, disjoint ranges of sort keys, each from its start to before its end."""
     is_incomplete: bool = False
+    rows_per_second: int = 0
+    """The caller's rate limit; 0 for none."""
 
 
 class _Cached(NamedTuple):

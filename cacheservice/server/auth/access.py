@@ -319,6 +319,10 @@ class Access:
             self.require(caller, "read", prefix, cost=0)
         return prefixes
 
+    def rate_of(self, caller: Caller) -> int:
+        """Returns the caller's requests_per_second; 0 without a limit."""
+        return 0 if self._file is None else self.principal(caller).requests_per_second
+
     def charge(self, caller: Caller, count: int) -> None:
         """Counts finished operations, such as the entries of a scan, towards the caller's rate limit."""
         if self._file is not None and (bucket := self._rates.get(self.principal(caller).name)):

@@ -72,7 +72,15 @@ def cursor_of(request: pb.ExportRequest) -> Cursor:
         raise InvalidArgument.of("page_token", "empty or a next_page_token", repr(data[:32]))
     unread = deque((start, end) for start, end in zip(bounds[::2], bounds[1::2], strict=True) if start < end)
     history = token.founded, token.lost_in
-    return Cursor(token.export_id, request.prefix, request.allow_partial, history, unread, token.incomplete)
+    return Cursor(
+        token.export_id,
+        request.prefix,
+        request.allow_partial,
+        history,
+        unread,
+        token.incomplete,
+        token.rows_per_second,
+    )
 
 
 def token_of(cursor: Cursor) -> bytes:
@@ -82,6 +90,7 @@ def token_of(cursor: Cursor) -> bytes:
         lost_in=cursor.history[1],
         bounds=[bound for unread in cursor.unread for bound in unread],
         incomplete=cursor.is_incomplete,
+        rows_per_second=cursor.rows_per_second,
     ).SerializeToString()
 
 

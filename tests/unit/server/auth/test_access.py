@@ -417,6 +417,18 @@ async def test_a_scan_counts_each_entry_that_it_lists(
             await web.get("product:1")
 
 
+async def test_a_page_of_an_export_stays_within_the_rate(
+    start: Start, identity: Callable[[str], Tls], rules: Path
+) -> None:
+    write(rules, RULES + "requests_per_second = 20\n")
+    server = await start()
+    async with Client(address_of(server), tls=identity("anna.test"), timeout=20) as anna:
+        await anna.set_many({f"product:{number}": b"" for number in range(300)})
+    async with Client(address_of(server), tls=identity("token of web"), timeout=20) as web:
+        export = web.export("product:", ["key"])
+        assert max([(await anext(export)).rows for _ in range(2)]) <= 20
+
+
 async def test_refused_calls_are_logged_without_keys(
     start: Start, identity: Callable[[str], Tls], caplog: pytest.LogCaptureFixture
 ) -> None:
