@@ -98,6 +98,10 @@ def sql(
                     _print(session, statement, output)
         except CacheServiceError as error:
             fail(_message(error), code=2 if isinstance(error, InvalidArgument) else 1)
+        except BrokenPipeError:
+            raise  # Typer then exits without a message, as `| head` expects.
+        except OSError as error:
+            fail(f"cannot write the result: {error}")
 
 
 def _read_tables(path: Path, table: Callable[..., Table]) -> dict[str, Table]:
