@@ -30,6 +30,7 @@ from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
 from cacheservice.persistence.format import (
     FIRST_LINE,
+    READABLE_FIRST_LINES,
     EmptyJournal,
     Footer,
     InvalidFile,
@@ -465,7 +466,8 @@ def _is_leftover(path: Path) -> bool:
         if is_numbered and path.suffix == UNFINISHED:
             with path.open("rb") as file:
                 # After a power cut, zeros may stand for data that had not reached the disk.
-                return FIRST_LINE.startswith(file.read(len(FIRST_LINE)).rstrip(b"\0"))
+                start = file.read(len(FIRST_LINE)).rstrip(b"\0")
+            return any(each.startswith(start) for each in READABLE_FIRST_LINES)
         return path.name == PROBE or (is_numbered and path.suffix == JOURNAL and _is_empty(path))
     return False
 

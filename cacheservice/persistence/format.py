@@ -38,8 +38,10 @@ from cacheservice.persistence.threads import batch_scheduling, yield_cpu
 from cacheservice.store import Dictionary
 
 MAGIC: Final = b"cacheservice snapshot "
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""Of snapshots and journals. Format 2 added `Entry.origin`; all earlier formats are read too."""
 FIRST_LINE: Final = MAGIC + b"%d\n" % FORMAT
+READABLE_FIRST_LINES: Final = tuple(MAGIC + b"%d\n" % each for each in range(1, FORMAT + 1))
 COMPRESSION_LEVEL: Final = 1
 STEP_BYTES: Final = 64 * 1024
 """Bytes to compress before yielding the CPU: one zstandard block, about 0.3 ms of work."""
@@ -282,8 +284,8 @@ class SnapshotReader:
         first = self._read(0, len(FIRST_LINE))
         if not first.startswith(MAGIC):
             raise InvalidFile("it is not a snapshot")
-        if first != FIRST_LINE:
-            raise InvalidFile(f"its format is not {FORMAT}, which this version reads")
+        if first not in READABLE_FIRST_LINES:
+            raise InvalidFile(f"its format is not one of 1 to {FORMAT}, which this version reads")
         end = self.size - _TRAILER.size
         if end < len(FIRST_LINE):
             raise InvalidFile("it is incomplete")
@@ -329,8 +331,8 @@ class SnapshotReader:
 
 
 JOURNAL_MAGIC: Final = b"cacheservice journal "
-JOURNAL_FORMAT: Final = 1
-JOURNAL_FIRST_LINE: Final = JOURNAL_MAGIC + b"%d\n" % JOURNAL_FORMAT
+JOURNAL_FIRST_LINE: Final = JOURNAL_MAGIC + b"%d\n" % FORMAT
+_READABLE_JOURNAL_LINES: Final = tuple(each.replace(MAGIC, JOURNAL_MAGIC) for each in READABLE_FIRST_LINES)
 
 _RECORD_PREFIX: Final = Struct("<IBQ")
 """Prefix of a journal record: data size, kind, and XXH3 (64 bits) of the data, seeded with the kind."""
@@ -495,8 +497,8 @@ class JournalReader:
             raise EmptyJournal("it is incomplete, and ends before its first change")
         if not start.startswith(JOURNAL_MAGIC):
             raise InvalidFile("it is not a journal")
-        if not start.startswith(JOURNAL_FIRST_LINE):
-            raise InvalidFile(f"its format is not {JOURNAL_FORMAT}, which this version reads")
+        if not start.startswith(_READABLE_JOURNAL_LINES):
+            raise InvalidFile(f"its format is not one of 1 to {FORMAT}, which this version reads")
         with closing(self._records()) as records:
             kind, text = next(records, (None, b""))
         if kind != _HEADER_KIND:
@@ -594,7 +596,7 @@ def _is_torn_header(content: bytes) -> bool:
     """Whether a journal's content ends within its header, ignoring trailing zeros."""
     content = content.rstrip(b"\0")
     line, record = content[: len(JOURNAL_FIRST_LINE)], content[len(JOURNAL_FIRST_LINE) :]
-    if not JOURNAL_FIRST_LINE.startswith(line):
+    if not any(each.startswith(line) for each in _READABLE_JOURNAL_LINES):
         return False
     return (
         len(record) < _RECORD_PREFIX.size

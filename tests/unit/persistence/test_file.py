@@ -22,6 +22,7 @@ from cacheservice.persistence.blocks import (
 )
 from cacheservice.persistence.format import (
     FIRST_LINE,
+    JOURNAL_FIRST_LINE,
     STEP_BYTES,
     InvalidFile,
     SnapshotReader,
@@ -109,6 +110,11 @@ def test_so_are_the_dictionaries(tmp_path: Path) -> None:
     reader.close()
 
 
+def test_builds_that_know_no_origins_see_another_format(tmp_path: Path) -> None:
+    assert written(tmp_path / "new", SMALL).read_bytes().startswith(b"cacheservice snapshot 2\n")
+    assert JOURNAL_FIRST_LINE == b"cacheservice journal 2\n"
+
+
 def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
     """If this fails because entries are packed differently now, the format needs a new number."""
     fences, tombstones, entries = read(Path(__file__).with_name("format_1.snapshot"))
@@ -157,7 +163,7 @@ def test_a_file_with_more_at_its_end_is_not_read(tmp_path: Path, more: bytes) ->
     [
         (b"", "incomplete"),
         (b"REDIS0011" + bytes(100), "not a snapshot"),
-        (FIRST_LINE.replace(b"1", b"2") + bytes(100), "format"),
+        (FIRST_LINE.replace(b"2", b"3") + bytes(100), "format"),
         (FIRST_LINE, "incomplete"),
     ],
 )

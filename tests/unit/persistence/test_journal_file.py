@@ -200,8 +200,9 @@ def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
     [
         (b"", "incomplete"),
         (b"cacheservice snapshot 1\n" + bytes(100), "not a journal"),
-        (JOURNAL_FIRST_LINE.replace(b"1", b"2") + bytes(100), "format"),
+        (JOURNAL_FIRST_LINE.replace(b"2", b"3") + bytes(100), "format"),
         (JOURNAL_FIRST_LINE, "incomplete"),
+        (b"cacheservice journal 1\n", "incomplete"),
     ],
 )
 def test_other_files_are_told_apart(tmp_path: Path, content: bytes, reason: str) -> None:
