@@ -1377,6 +1377,7 @@ class ReadingRequest(_message.Message):
     ABOVE_FIELD_NUMBER: _builtins.int
     FENCE_WITHIN_MS_FIELD_NUMBER: _builtins.int
     TAGS_ONLY_FIELD_NUMBER: _builtins.int
+    FENCES_FIELD_NUMBER: _builtins.int
     above: _builtins.int
     """A version that all later writes of the receiver must exceed."""
     fence_within_ms: _builtins.int
@@ -1384,10 +1385,14 @@ class ReadingRequest(_message.Message):
     at most ten minutes.
     """
     tags_only: _builtins.bool
-    """True: that fence covers only entries with tags."""
+    """No longer set or read."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
+
+    @_builtins.property
+    def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
+        """The fences that may follow, without versions; at most 10,000. If there are none, any fence may follow."""
 
     def __init__(
         self,
@@ -1396,10 +1401,11 @@ class ReadingRequest(_message.Message):
         above: _builtins.int = ...,
         fence_within_ms: _builtins.int = ...,
         tags_only: _builtins.bool = ...,
+        fences: _abc.Iterable[Global___Fence] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "fence_within_ms", b"fence_within_ms", "header", b"header", "tags_only", b"tags_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "fence_within_ms", b"fence_within_ms", "fences", b"fences", "header", b"header", "tags_only", b"tags_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -124,13 +124,13 @@ class DirectTransport:
         *,
         above: int = 0,
         fence_within_ms: int = 0,
-        tags_only: bool = False,
+        fences: Sequence[Fence] = (),
         timeout_ms: int,
     ) -> int:
         return await self._ask(
             node_id,
             timeout_ms,
-            lambda node: node.invalidations.next_version(above, fence_within_ms, tags_only),
+            lambda node: node.invalidations.next_version(above, fence_within_ms, fences),
         )
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:

@@ -169,9 +169,11 @@ class Workload:
                 await asyncio.sleep(self._world.network.max_delay_ms / 3_000)
 
     async def _edit(self, key: str) -> None:
-        edits: list[Operation] = [Touch(key, 600_000), transaction(f"EXPIRE {key} 600")]
-        if self._is_strict:  # Where a key can fork, this would count as a later write of the old value.
-            edits.append(Increment(key, 0, if_present=True))
+        edits: list[Operation] = [
+            Touch(key, 600_000),
+            transaction(f"EXPIRE {key} 600"),
+            Increment(key, 0, if_present=True),
+        ]
         edit, node, deadline = self._random.choice(edits), self._candidates(key)[0], Deadline(300)
         self.history[key].append(Call("edit", None, UNKNOWN, now(), deadline.time, node.node_id))
 

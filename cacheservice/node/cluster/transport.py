@@ -109,12 +109,12 @@ class Transport(Protocol):
         *,
         above: int = 0,
         fence_within_ms: int = 0,
-        tags_only: bool = False,
+        fences: Sequence[Fence] = (),
         timeout_ms: int,
     ) -> int:
         """Returns a version above all that the node has assigned or seen, after showing it `above`.
 
-        `fence_within_ms` and `tags_only` announce a fence; see `Origins.expect_fence`.
+        Announces that `fences`, which have no version yet, follow within `fence_within_ms`.
         """
         ...
 

@@ -28,8 +28,6 @@ from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, plain_kind, spares
 
 FENCES_PER_REQUEST = 1_000
-JOIN_MS = 5_000
-"""How long after a node has joined a fence may arrive that was not announced to all members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +41,20 @@ class InvalidationResult:
 
     This node is among them if it could not put the fence on its disk.
     """
+
+
+@dataclass(frozen=True, slots=True)
+class _Announcement:
+    """Fences that the nodes expect; see shard/origins.py. Times are readings of `Clock.now_ms`."""
+
+    fences: list[Fence]
+    processes: dict[str, int]
+    """The `Seat.process` of each node that was asked."""
+    unreachable: list[str]
+    open_until: int
+    """The announcement expires on no node before this time."""
+    closed_at: int
+    """It has expired on all nodes at this time. A failure must not be reported earlier."""
 
 
 class Invalidations:
@@ -91,10 +103,15 @@ class Invalidations:
 
     def term_began(self, before: Configuration) -> None:
         """Passes on the recent fences if a member is gone, which may have sent its own to only some nodes."""
-        if not before.keeps_members_of(self._ownership.configuration):
-            # The new member has missed the announcements, or is about to `repeat` its fences.
-            self._shard.origins.expect_fence(JOIN_MS, False)
-        if not self._ownership.configuration.keeps_members_of(before):
+        current, origins = self._ownership.configuration, self._shard.origins
+        # The handoff after a partition ends only when the losing side has offered its writes.
+        is_merging = origins.is_split and current.is_moving
+        origins.term_began(
+            current.first_version,
+            is_split=self._ownership.is_minority or current.may_be_split or is_merging,
+            has_new_member=not before.keeps_members_of(current),
+        )
+        if not current.keeps_members_of(before):
             for fence in filter(self._shard.fences.holds, self._received):
                 self.record(fence)
             self._received.clear()
@@ -134,26 +151,58 @@ class Invalidations:
     async def _invalidate(
         self, kind: FenceKind, patterns: list[str], timeout_ms: int, deadline: int
     ) -> InvalidationResult:
-        version_timeout_ms = min(self._forward_timeout_ms, max(1, timeout_ms // 3))
+        removed, give_up_at = 0, deadline - timeout_ms // 10
+        while self._clock.now_ms() < give_up_at:
+            announcement = await self._announce(kind, patterns, deadline, give_up_at)
+            if announcement.closed_at <= deadline and self._clock.now_ms() < announcement.open_until:
+                result, is_complete = await self._execute(announcement, deadline, give_up_at)
+                removed += result.removed
+                if is_complete:
+                    return InvalidationResult(removed, result.unreachable)
+            else:
+                await asyncio.sleep(0.001)  # With a millisecond left, no announcement is long enough.
+        if self._clock.now_ms() >= deadline:
+            raise DeadlineExceeded("the deadline passed before the invalidation was complete")
+        raise NotReady("not all nodes confirmed the invalidation in time")
+
+    async def _announce(
+        self, kind: FenceKind, patterns: list[str], deadline: int, give_up_at: int
+    ) -> _Announcement:
+        """Announces the fences to all nodes, and chooses their version. Removes nothing."""
+        closed_at = began = self._clock.now_ms()
+        timeout_ms = min(self._forward_timeout_ms, max(1, (deadline - began) // 3))
+        # An announcement must expire before the caller gives up, however long it takes to arrive.
+        open_ms = min(FENCE_MS, max(0, deadline - began - timeout_ms))
         unreachable: list[str] = []
-        tags_only = plain_kind(kind) is FenceKind.TAG
-        self._shard.origins.expect_fence(timeout_ms, tags_only)
 
-        async def highest_version(above: int) -> int:
+        async def ask(node_id: str, above: int, within_ms: int, fences: list[Fence]) -> int:
+            nonlocal closed_at
+            version = await self._peer_version(node_id, above, within_ms, fences, timeout_ms)
+            if version is None:
+                unreachable.append(node_id)
+            else:
+                closed_at = max(closed_at, self._clock.now_ms() + within_ms)
+            return version or 0
+
+        async def highest_version(above: int, within_ms: int, fences: list[Fence]) -> int:
             asked = [node_id for node_id in self._processes() if node_id not in unreachable]
-            versions = await asyncio.gather(
-                *(self._peer_version(each, above, deadline, tags_only, version_timeout_ms) for each in asked)
-            )
-            unreachable.extend(each for each, version in zip(asked, versions, strict=True) if version is None)
-            await self._until_excluded(unreachable, deadline - timeout_ms // 10)
-            return self._shard.version_above(max(filter(None, versions), default=0))
+            versions = await asyncio.gather(*(ask(each, above, within_ms, fences) for each in asked))
+            await self._until_excluded(unreachable, give_up_at)
+            return self._shard.version_above(max(versions, default=0))
 
-        version = await highest_version(0)
-        fences = [Fence(kind, pattern, version) for pattern in patterns]
+        processes, announced = self._processes(), [Fence(kind, pattern, 0) for pattern in patterns]
+        self.next_version(0, open_ms, announced)
+        version = await highest_version(0, open_ms, announced)
         # All clocks must pass the fence before it exists. If it arrived late, it would remove later writes.
-        await highest_version(version)
-        if self._clock.now_ms() >= deadline:  # The fence may cover the caller's next writes.
-            raise DeadlineExceeded("the deadline passed before the invalidation could be executed")
+        await highest_version(version, 0, [])
+        fences = [Fence(kind, pattern, version) for pattern in patterns]
+        return _Announcement(fences, processes, sorted(unreachable), began + open_ms, closed_at)
+
+    async def _execute(
+        self, announcement: _Announcement, deadline: int, give_up_at: int
+    ) -> tuple[InvalidationResult, bool]:
+        """Applies the fences on all nodes. Returns False with the result if an edit may have escaped them."""
+        fences, unreachable = announcement.fences, announcement.unreachable
         covered = {guarantee for fence in fences for guarantee in self._covered(fence)}
         # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
         if not all(map(self._ownership.configuration.has_quorum, covered)):
@@ -166,13 +215,13 @@ class Invalidations:
         durable = self._wait_durable(fences, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
         others = [node_id for node_id in self._processes() if node_id not in unreachable]
-        local, *remote = await asyncio.gather(
-            self._remove(fences),
-            *(self._send(node_id, send_timeout_ms) for node_id in others),
-        )
+        sweep = self._remove(fences)
+        remote = await asyncio.gather(*(self._send(node_id, send_timeout_ms) for node_id in others))
         failed = [node_id for node_id, count in zip(others, remote, strict=True) if count is None]
         self._prune()
-        await self._until_excluded(failed, deadline - timeout_ms // 10)
+        await self._until_excluded(failed, max(give_up_at, announcement.closed_at))
+        is_complete = self._clock.now_ms() < announcement.open_until and self._has_reached_all(announcement)
+        removed = await sweep + sum(filter(None, remote))
         if any(map(self._ownership.configuration.refuses_keys, covered)):
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
             raise NoOwnerReachable(
@@ -182,7 +231,15 @@ class Invalidations:
         if durable is not None:
             await durable.future
             unreachable += [self._node_id] if durable.result() else []
-        return InvalidationResult((local or 0) + sum(filter(None, remote)), tuple(unreachable))
+        return InvalidationResult(removed, tuple(unreachable)), is_complete
+
+    def _has_reached_all(self, announcement: _Announcement) -> bool:
+        """Whether all present members got the announcement."""
+        current = self._ownership.configuration
+        return all(
+            each not in announcement.unreachable and current.joined(each, announcement.processes.get(each, 0))
+            for each in current.members - {self._node_id}
+        )
 
     async def _until_excluded(self, node_ids: Sequence[str], deadline: int) -> None:
         while missing := sorted(self._ownership.configuration.members.intersection(node_ids)):
@@ -190,10 +247,11 @@ class Invalidations:
                 raise NotReady(f"{', '.join(missing)} did not confirm the invalidation in time")
             await self._agreement.changed(deadline - self._clock.now_ms())
 
-    def next_version(self, above: int, fence_within_ms: int, tags_only: bool) -> int:
+    def next_version(self, above: int, fence_within_ms: int, fences: Sequence[Fence]) -> int:
         """Serves `Transport.next_version`."""
-        self._shard.origins.expect_fence(fence_within_ms, tags_only)
-        return self._shard.version_above(above)
+        version = self._shard.version_above(above)
+        self._shard.origins.announcements.add(fences, version, fence_within_ms)
+        return version
 
     async def apply(self, fences: Iterable[Fence]) -> int:
         """Applies tag and prefix invalidations from another node.
@@ -277,6 +335,7 @@ class Invalidations:
         if reachable := [node_id for node_id in self.lacking() if node_id not in self._agreement.unreachable]:
             await asyncio.gather(*(self._send(node_id, timeout_ms) for node_id in reachable))
         self._prune()
+        self._shard.origins.announcements.prune()
         self.recently_dead()
 
     def _covered(self, fence: Fence) -> set[Guarantee]:
@@ -290,12 +349,11 @@ class Invalidations:
         return self._ownership.configuration.placements.keys() & covered
 
     async def _peer_version(
-        self, node_id: str, above: int, deadline: int, tags_only: bool, timeout_ms: int
+        self, node_id: str, above: int, within_ms: int, fences: list[Fence], timeout_ms: int
     ) -> int | None:
-        left_ms = max(0, deadline - self._clock.now_ms())
         try:
             return await self._transport.next_version(
-                node_id, above=above, fence_within_ms=left_ms, tags_only=tags_only, timeout_ms=timeout_ms
+                node_id, above=above, fence_within_ms=within_ms, fences=fences, timeout_ms=timeout_ms
             )
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)

@@ -84,6 +84,9 @@ class Reconciliation:
 
     The more recent write of a key wins. Ages are compared, not versions, so clocks need not agree. A deleted,
     expired or evicted entry is offered as a negative entry.
+
+    An edit may carry contents that the other side has removed. So if both sides have changed a volatile key,
+    and the more recent write may be an edit, the key is deleted.
     """
 
     def __init__(
@@ -205,10 +208,13 @@ class Reconciliation:
                 continue
             # Either side may have loaded from a lagging origin, unaware of the other's settle window.
             lag_ms = 0 if adds else shard.namespaces.of(key).settle_ms
-            if ours is not None and (
-                ours.version == theirs.version or (not lag_ms and _valid_at(ours) >= _valid_at(theirs))
-            ):
-                continue
+            is_fork = guarantee is Guarantee.VOLATILE and not adds
+            survivor: Entry | None = None if lag_ms else theirs
+            if ours is not None:
+                if not lag_ms:
+                    survivor = self._survivor(ours, theirs) if is_fork else max(ours, theirs, key=_valid_at)
+                if ours.version == theirs.version or survivor is ours:
+                    continue
             is_durable = guarantee is Guarantee.DURABLE
             if adds:
                 founded = self._ownership.configuration.volatile.forks[0]
@@ -227,9 +233,13 @@ class Reconciliation:
             now, written = self._clock.now_ms(), theirs.origin or offer.version
             if guarantee is Guarantee.VOLATILE:  # The other side's clock may be ahead of this side's fences.
                 written = min(written, (self._clock.wall_ms() - now + _valid_at(theirs)) << LOGICAL_BITS)
-            is_deleted = lag_ms > 0 or theirs.absent or shard.fences.above(key, theirs.tags) >= written
+            fenced = shard.fences.above(key, theirs.tags)
+            if is_fork and ours is not None and theirs.origin != ours.version:
+                fenced = max(fenced, shard.fences.forgotten_for(key, theirs.tags))
+            is_deleted = survivor is None or theirs.absent or fenced >= written
             theirs.version = version = shard.next_version()
-            theirs.origin = 0
+            # Each of the other side's holders offers the entry. The origin shows that it has been taken.
+            theirs.origin = offer.version if is_fork and offer.version < version else 0
             try:
                 stored = None if is_deleted else shard.put(key, version, pack(theirs))
             except ResourceExhausted:
@@ -246,6 +256,19 @@ class Reconciliation:
                 ", ".join(map(format_key, discarded[:10])),
             )
         return changes
+
+    def _survivor(self, ours: Entry, theirs: Entry) -> Entry | None:
+        """Returns the entry that cannot hold anything that the other one has replaced, if there is one."""
+        if ours.origin == theirs.version:
+            return ours
+        if theirs.origin == ours.version:
+            return theirs
+        is_known = self._shard.origins.is_known(ours)
+        if is_known and (ours.origin or ours.version) >= self._ownership.first_version:
+            return ours  # It was begun after the partition had healed.
+        if _valid_at(theirs) > _valid_at(ours):
+            return None if theirs.origin else theirs
+        return ours if is_known and not ours.origin else None
 
 
 def _valid_at(entry: Entry) -> int:

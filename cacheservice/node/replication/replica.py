@@ -18,6 +18,7 @@ from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import transactions
 from cacheservice.node.shard.journal import NOT_DURABLE, Journal
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store import origin_of
 
 LARGEST_OVERHEAD = 2_048
 """Upper estimate for an entry's key, tags and bookkeeping, in bytes; most take much less.
@@ -106,12 +107,14 @@ class Replica:
         return transactions.merge(self._shard, changes)
 
     def _merge_or_postpone(self, change: Change) -> int:
-        """Keeps a state from an earlier term from replacing a write that this node has yet to offer.
+        """Keeps an earlier term's state, or an edit of it, from replacing a write that is yet to be offered.
 
         The node is not in sync for such a key, and its hint has the state sent again before it is.
         """
-        key, ownership = change.key, self._ownership
-        is_old = change.kind != WRITE or change.version < ownership.first_version
+        key, packed, ownership = change.key, change.packed, self._ownership
+        is_durable = self._shard.namespaces.awaits_disk(key)
+        written = change.version if packed is None or is_durable else origin_of(packed)
+        is_old = change.kind != WRITE or written < ownership.first_version
         if is_old and not (ownership.is_strict(key) or self._node_id in ownership.holders(key).in_sync):
             self._replicator.hints.add(key)
             return change.version

@@ -2,41 +2,129 @@
 
 A fence's version is chosen before the fence arrives. A touch or an edit in between gives old contents a
 higher version, so the new entry keeps the version of its source as its origin, and fences compare that.
-Origins take memory, so they are recorded only while a fence may be on its way.
+That happens only while an announced fence covers the source. So a fence that arrives after its invalidation
+has failed spares the edits that were made since.
+
+The other side of a partition announces nothing, so all edits of volatile keys get an origin during one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.clock import LOGICAL_BITS, Clock
-from cacheservice.node.shard.tombstones import FENCE_MS, Fences
+from cacheservice.node.shard.namespaces import Guarantee, Namespaces
+from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, Fences, plain_kind, spares
 from cacheservice.store import Entry, PartitionedStore, Store, origin_of, tags_of
 
+JOIN_MS: Final = 5_000
+"""How long after a node has joined it may turn out to come from the other side of a partition."""
+MAX_ANNOUNCED: Final = 10_000
+"""Maximum number of announced fences whose patterns are kept. Further ones count as covering all keys."""
 _FENCE_VERSIONS: Final = FENCE_MS << LOGICAL_BITS
+
+
+class Announcements:
+    """The fences that are on their way, each with this node's version at the time of its announcement."""
+
+    def __init__(self, clock: Clock, namespaces: Namespaces) -> None:
+        self._clock = clock
+        self._namespaces = namespaces
+        self._by_pattern: dict[str, list[tuple[Fence, int]]] = {}
+        """Each fence with the time at which its announcement expires."""
+        self._count = 0
+        self._prefix_lengths: set[int] = set()
+        self._all_until = clock.now_ms()
+
+    def add(self, fences: Sequence[Fence], version: int, within_ms: int) -> None:
+        """Expects the fences for that long. Earlier builds name none, which stands for any."""
+        until = self._clock.now_ms() + min(within_ms, FENCE_MS)
+        if not fences or self._count + len(fences) > MAX_ANNOUNCED:
+            self._all_until = max(self._all_until, until)
+            return
+        self._count += len(fences)
+        for kind, pattern, _ in fences:
+            self._by_pattern.setdefault(pattern, []).append((Fence(kind, pattern, version), until))
+            if plain_kind(kind) is FenceKind.PREFIX:
+                self._prefix_lengths.add(len(pattern))
+
+    def arrived(self, fence: Fence) -> None:
+        """Forgets the announcements whose entries the fence removes."""
+        rows = self._by_pattern.get(fence.pattern, [])
+        self._keep(
+            fence.pattern,
+            [row for row in rows if row[0].kind is not fence.kind or row[0].version > fence.version],
+        )
+
+    def prune(self) -> None:
+        """Forgets the expired announcements."""
+        now = self._clock.now_ms()
+        for pattern, rows in list(self._by_pattern.items()):
+            self._keep(pattern, [row for row in rows if now < row[1]])
+
+    def _keep(self, pattern: str, rows: list[tuple[Fence, int]]) -> None:
+        self._count += len(rows) - len(self._by_pattern.pop(pattern, []))
+        if rows:
+            self._by_pattern[pattern] = rows
+        elif not self._count:
+            self._prefix_lengths.clear()
+
+    def cover(self, key: str, tags: tuple[str, ...], origin: int, now: int) -> bool:
+        """Whether an invalidation in progress must remove such an entry."""
+        if now < self._all_until:
+            return True
+        if not self._count:
+            return False
+        names = [(FenceKind.TAG, tag) for tag in tags]
+        names += [(FenceKind.PREFIX, key[:length]) for length in self._prefix_lengths]
+        return any(
+            plain_kind(fence.kind) is kind and not spares(fence.kind, self._namespaces.of(key).regions)
+            for kind, pattern in names
+            for fence, until in self._by_pattern.get(pattern, [])
+            if now < until and origin <= fence.version
+        )
 
 
 class Origins:
     """Decides the `Entry.origin` of a primary's writes."""
 
-    def __init__(self, store: Store | PartitionedStore, clock: Clock, fences: Fences) -> None:
+    def __init__(
+        self, store: Store | PartitionedStore, clock: Clock, fences: Fences, namespaces: Namespaces
+    ) -> None:
+        self.announcements = Announcements(clock, namespaces)
+        self.is_split = False
+        """Whether there may be a partition whose sides have not been merged."""
         self._store = store
         self._clock = clock
         self._fences = fences
-        self._tagged_until = clock.now_ms()
-        self._all_until = self._tagged_until
+        self._namespaces = namespaces
+        self._joining_until = clock.now_ms()
+        self._since = 0
+        """While `_records_all`, the version at which that began."""
 
-    def expect_fence(self, within_ms: int, tags_only: bool) -> None:
-        """Records origins for that long. Must be called before a fence's version is read from this node."""
-        until = self._clock.now_ms() + min(within_ms, FENCE_MS)
-        self._tagged_until = max(self._tagged_until, until)
-        if not tags_only:
-            self._all_until = max(self._all_until, until)
+    def term_began(self, first_version: int, *, is_split: bool, has_new_member: bool) -> None:
+        now = self._clock.now_ms()
+        if not self._records_all(now):
+            self._since = first_version
+        self.is_split = is_split
+        if has_new_member:
+            self._joining_until = now + JOIN_MS
+
+    def _records_all(self, now: int) -> bool:
+        return self.is_split or now < self._joining_until
+
+    def is_known(self, entry: Entry) -> bool:
+        """Whether a volatile entry has an origin if it derives from another."""
+        return self._records_all(self._clock.now_ms()) and entry.version >= self._since
 
     def inherit(self, key: str, entry: Entry, source: int, now: int) -> None:
         """Sets the origin of a new entry. `source` is the lowest origin that its write has read, or 0."""
         entry.origin = 0
-        if source and now < (self._tagged_until if entry.tags else self._all_until):
+        if source and (
+            (self._records_all(now) and self._namespaces.of(key).guarantee is Guarantee.VOLATILE)
+            or self.announcements.cover(key, entry.tags, source, now)
+        ):
             origin = max(source, self._above_past_fences(key, entry, now))
             entry.origin = origin if origin < entry.version else 0
 

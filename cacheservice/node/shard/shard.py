@@ -150,7 +150,7 @@ class Shard:
         """Decompresses stored entries. Version, times and tags can be read without it."""
         self.budgets = budgets or Budgets()
         self.fences = Fences(clock, self.budgets, namespaces)
-        self.origins = Origins(store, clock, self.fences)
+        self.origins = Origins(store, clock, self.fences, namespaces)
         self.sweeps_running = 0
         """While it is not 0, the store may hold entries that a fence covers."""
         self.leases = Leases(clock, random, self.budgets)
@@ -986,6 +986,7 @@ class Shard:
         Entries that are already here must be removed by the caller.
         """
         is_new = self._versions.observe(fence.version) and self.fences.add(fence)
+        self.origins.announcements.arrived(fence)
         if is_new:
             self.settling.invalidated(fence)
         if is_new and self.journal is not None:

@@ -33,7 +33,7 @@ from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.exchange import ResponseHeads, pending_response
-from cacheservice.server.codecs.peer import identify_forwarded, operation_from_proto
+from cacheservice.server.codecs.peer import fence_from_proto, identify_forwarded, operation_from_proto
 from cacheservice.server.codecs.replication import ReplicaDecompressor
 from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.gateway import Gateway
@@ -246,8 +246,10 @@ class PeerExchange:
 
     def _reading(self, request: peer_pb2.ReadingRequest) -> peer_pb2.ReadingResponse:
         self.check(request.header)
+        if request.fences:
+            decode.batch_size("fences", request.fences)
         version = self._node.invalidations.next_version(
-            request.above, request.fence_within_ms, request.tags_only
+            request.above, request.fence_within_ms, list(map(fence_from_proto, request.fences))
         )
         return peer_pb2.ReadingResponse(version=version)
 

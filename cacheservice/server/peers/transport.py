@@ -244,7 +244,7 @@ class GrpcTransport:
         *,
         above: int = 0,
         fence_within_ms: int = 0,
-        tags_only: bool = False,
+        fences: Sequence[Fence] = (),
         timeout_ms: int,
     ) -> int:
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
@@ -253,7 +253,7 @@ class GrpcTransport:
                     header=self._headers.to(node_id),
                     above=above,
                     fence_within_ms=fence_within_ms,
-                    tags_only=tags_only,
+                    fences=map(peer_codec.fence_to_proto, fences),
                 )
             )
 

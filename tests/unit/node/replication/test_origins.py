@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
-from cacheservice.node.operations import Increment, IncrementResult, Operation, Set, Touch
+from cacheservice.errors import NotReady
+from cacheservice.node.operations import Delete, Increment, IncrementResult, Operation, Set, Touch
+from cacheservice.node.replication.repair import Reconciliation
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import is_plain
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.workload import transaction
-from tests.unit.node.cluster import TIMEOUT_MS, Cluster
+from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 KEY, OTHER = "a:{k}", "a:{k}2"
+WINNER, LOSER = RING.owners(KEY, 2)
+LOSERS = RING.owners(KEY, 3)[1:]
 VALUE = Set(KEY, b"1000000", tags=("t",))
 LIST = codec.decode(pb.ListPushRequest(key=KEY, elements=[b"1000000"], terms=pb.CollectionTerms(tags=["t"])))
 EDITS: dict[str, tuple[Operation, Operation]] = {
@@ -118,3 +124,137 @@ async def test_entries_that_no_invalidation_can_cover_stay_plain(cluster: Cluste
     await invalidations.invalidate(FenceKind.TAG, "t", TIMEOUT_MS)
     await cluster.execute("n1", Increment(KEY), Increment(KEY))
     assert list(map(is_plain, stored(cluster, KEY))) == [True, True]
+
+
+async def split(cluster: Cluster) -> None:
+    """Lets WINNER win even if the other side begins a term of its own at the heal."""
+    await cluster.split(*LOSERS)
+    for _ in range(3):
+        cluster.nodes[WINNER].agreement.end_term(cluster.nodes[WINNER].ownership.term, WINNER)
+        await asyncio.sleep(0.1)
+
+
+def has_old_contents(cluster: Cluster) -> bool:
+    return any(b"10000" in each for each in stored(cluster, KEY))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("editor", "remover"), [(WINNER, LOSER), (LOSER, WINNER)], ids=["winner", "loser"])
+@pytest.mark.parametrize("removal", ["tag", "prefix", "delete", "replace", "swap"])
+@pytest.mark.parametrize("name", ["touch", "increment", "push"])
+async def test_no_edit_saves_what_the_other_side_has_removed(
+    cluster: Cluster, editor: str, remover: str, removal: str, name: str
+) -> None:
+    first, edit = EDITS[name]
+    await cluster.one("n1", first)
+    await split(cluster)
+    assert cluster.holders(KEY) == cluster.nodes.keys()
+    if removal in ("tag", "prefix"):
+        await cluster.nodes[remover].invalidations.invalidate(FenceKind[removal.upper()], ["t", "a:"], 100)
+    if removal not in ("tag", "prefix") or remover == WINNER:  # A key that the winner lacks stays missing.
+        await cluster.one(
+            remover, Delete(KEY) if removal == "delete" else Set(KEY, b"7", if_present=removal == "swap")
+        )
+    await asyncio.sleep(0.2)
+    assert not isinstance(await cluster.one(editor, edit), Exception)
+    await cluster.heal()
+    assert not has_old_contents(cluster)
+
+
+@pytest.mark.parametrize("editor", [WINNER, LOSER])
+async def test_a_counter_that_only_one_side_changes_is_exact(cluster: Cluster, editor: str) -> None:
+    await cluster.one("n1", VALUE)
+    await split(cluster)
+    await cluster.execute(editor, Increment(KEY), Increment(KEY))
+    await cluster.heal()
+    assert await cluster.values("n1", [KEY]) == [b"1000002"]
+
+
+@pytest.mark.parametrize("starts_anew", [False, True])
+async def test_edits_between_the_heal_and_the_offers(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, starts_anew: bool
+) -> None:
+    await cluster.one("n1", VALUE)
+    await split(cluster)
+    await cluster.one(LOSER, Delete(KEY))
+    with monkeypatch.context() as patch:
+        patch.setattr(Reconciliation, "deliver", lambda *_, **__: asyncio.sleep(0))
+        healing = asyncio.create_task(cluster.heal())
+        await asyncio.sleep(7)
+        assert cluster.nodes[LOSER].reconciliation.is_pending
+        await cluster.execute(WINNER, *[Delete(KEY)] * starts_anew, Increment(KEY), Increment(KEY))
+        assert not cluster.nodes[LOSER].shard.holds(KEY) or starts_anew
+    await healing
+    assert await cluster.values("n1", [KEY]) == [b"2" if starts_anew else None]
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "invalidations", "join"])
+async def test_a_failed_invalidation_spares_a_later_edit(
+    monkeypatch: pytest.MonkeyPatch, meanwhile: str
+) -> None:
+    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(is_strict=True))).start()
+    await asyncio.sleep(0 if meanwhile == "join" else 6)
+    failing, other = cluster.nodes[LOSER].invalidations, cluster.nodes[WINNER].invalidations
+    if meanwhile == "invalidations":
+        await other.invalidate(FenceKind.TAG, "t", 60_000)
+    await cluster.one("n1", VALUE)
+    if meanwhile == "invalidations":
+        await other.invalidate(FenceKind.PREFIX, "b:", 60_000)
+    announce = failing._transport.next_version
+
+    async def announce_slowly(node_id: str, **options: Any) -> int:
+        await asyncio.sleep(0.2)
+        return await announce(node_id, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(failing._transport, "next_version", announce_slowly)
+        patch.setattr(failing, "_send", lambda *_: asyncio.sleep(0))
+        with pytest.raises(NotReady):
+            await failing.invalidate(FenceKind.TAG, "t", 1_000)
+        await cluster.one("n1", Increment(KEY))
+    await cluster.until(lambda: not failing.lacking())
+    assert len(cluster.holders(KEY)) == 3
+    assert await cluster.values("n1", [KEY]) == [b"1000001"]
+
+
+async def test_a_fence_that_outlasts_its_announcement_is_not_acknowledged(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invalidations = cluster.nodes["n1"].invalidations
+    monkeypatch.setattr(invalidations, "_send", lambda *_: asyncio.sleep(0.95, 0))
+    with pytest.raises(NotReady):
+        await invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+
+
+async def test_a_primary_that_has_missed_the_announcement_saves_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(is_strict=True))).start(
+        *RING.owners(KEY, 4)[1:]
+    )
+    await cluster.one(LOSER, VALUE)
+    invalidations = cluster.nodes[LOSER].invalidations
+    read = invalidations._transport.next_version
+
+    async def let_it_join(node_id: str, **options: Any) -> int:
+        if options["above"] and WINNER not in cluster.nodes:
+            cluster.add(WINNER)
+            await cluster.settle()
+            await cluster.one(WINNER, Increment(KEY))
+        return await read(node_id, **options)
+
+    monkeypatch.setattr(invalidations._transport, "next_version", let_it_join)
+    await invalidations.invalidate(FenceKind.TAG, "t", 30_000)
+    assert not has_old_contents(cluster)
+
+
+@pytest.mark.parametrize("count", [0, 10_001], ids=["earlier build", "too many"])
+async def test_an_announcement_whose_patterns_are_unknown_covers_all_keys(
+    cluster: Cluster, count: int
+) -> None:
+    await cluster.one("n1", VALUE)
+    invalidations = cluster.nodes[WINNER].invalidations
+    version = invalidations.next_version(0, 100, [Fence(FenceKind.TAG, "other", 1)] * count)
+    await cluster.one("n1", Increment(KEY))
+    await invalidations.apply([Fence(FenceKind.TAG, "t", version)])
+    assert WINNER not in cluster.holders(KEY)
