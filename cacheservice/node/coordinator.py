@@ -134,7 +134,7 @@ class Coordinator:
         asks for the lease, and waits up to `wait_ms` while another caller holds it. With `keep_compressed`,
         values that are read on this node are not decompressed.
         """
-        if not (lease and (wait_ms or self._ownership.refusal())):
+        if not (lease and (wait_ms or self._ownership.refusal(keys))):
             reads = self._primary.get_many(
                 keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
             )

@@ -121,9 +121,9 @@ class Primary:
         changes: list[Change] = []
         positions: list[int] = []
         unchanged: set[int] = set()
-        refusal = self._ownership.refusal()
+        batch_refusal = self._ownership.refusal()
         if self._clock.now_ms() >= budget.deadline:
-            refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
+            batch_refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
         omitted: set[int] = set()
         sizes = self._shard.sizes(operations) if len(operations) > 1 else [0]
         if any(sizes):
@@ -143,6 +143,11 @@ class Primary:
             if is_full or position in omitted:
                 results.append(too_large())
                 continue
+            refusal = batch_refusal
+            if refusal is None and self._ownership.lacks_evidence:
+                refusal = self._ownership.refusal(
+                    operation.keys if isinstance(operation, Transaction) else (operation.key,)
+                )
             try:
                 if isinstance(operation, Transaction):
                     if has_postponed:
@@ -264,7 +269,7 @@ class Primary:
         """
         keys = [row[0] for row in rows]
         journal = self._shard.journal
-        if not self._ownership.may_read_locally(keys) or self._ownership.refusal() is not None:
+        if not self._ownership.may_read_locally(keys) or self._ownership.refusal(keys) is not None:
             return None
         if journal is not None and journal.refuses(keys):
             return None

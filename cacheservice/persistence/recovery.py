@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.membership import Member, Phase
-from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Configuration
+from cacheservice.node.cluster.configuration import INCOMPLETE, Configuration
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.node import Node
@@ -110,11 +110,11 @@ class Recovery:
         loading = [each.node_id for each in starting if each.snapshot and each.node_id not in loaded]
         present = {self._node.node_id, *(each.node_id for each in starting)}
         voters = dict(latest.volatile.voters[-1] if latest.term else ())
-        has_crashed = any(each.restored and not each.trusts_snapshot for each in statuses.values())
-        absent = sorted((voters.keys() if has_crashed else latest.seats.keys()) - present)
-        # After a crash, snapshots count only with all voters. But a majority must serve its other keys.
+        needs_voters = any(each.restored and not each.trusts_snapshot for each in statuses.values())
+        absent = sorted((voters.keys() if needs_voters else latest.seats.keys()) - present)
+        # Snapshots count only with all voters. But a majority must serve its other keys.
         is_volatile = self._node.shard.namespaces.guarantees == {Guarantee.VOLATILE}
-        needs_all = has_crashed and (is_volatile or 2 * len(absent) >= len(voters))
+        needs_all = needs_voters and (is_volatile or 2 * len(absent) >= len(voters))
         missing = absent if needs_all else missing_nodes(latest, present)
         if missing:
             self._awaits_all_until = self._clock.now_ms() + STRAGGLER_WAIT_MS
@@ -135,7 +135,7 @@ class Recovery:
         is_outdated = self.stage is Stage.RUNNING
         node.agreement.restored = min(restored, INCOMPLETE) if has_gap or is_outdated else restored
         node.agreement.has_journal_gap = has_gap
-        node.agreement.trusts_snapshot = allows_stale or restored == FINAL
+        node.agreement.trusts_snapshot = allows_stale
         if node.node_id in self._saved.members:
             node.reconciliation.served_under = self._saved
         elif restored and not (self._saved.term or is_outdated):

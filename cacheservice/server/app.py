@@ -41,7 +41,7 @@ from cacheservice.server.control.cluster import ClusterServicer
 from cacheservice.server.control.peer import PeerServicer
 from cacheservice.server.control.region import RegionServicer
 from cacheservice.server.export import ClusterExport
-from cacheservice.server.founding import reason_to_wait
+from cacheservice.server.founding import missing_seeds, reason_to_wait
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
     access_of,
@@ -221,6 +221,7 @@ class NodeServer:
             region_transport=self._links,
         )
         self._transport.route_by(self._node.ring_epoch())
+        self._node.agreement.missing_seeds = partial(missing_seeds, self._gossip)
         self._lifelines = Lifelines(
             settings.cluster_id, settings.node_id, self._channels, self._node.agreement
         )

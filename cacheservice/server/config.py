@@ -391,8 +391,8 @@ class Settings(LoadSettings, BaseSettings):
     first."""
     restore_wait_seconds: Annotated[float, Field(ge=0, le=300, allow_inf_nan=False)] = 30.0
     """How long a node that has restored its snapshot waits for its last known peers, which may have newer
-    data. It stops waiting once a majority and one owner of each key are back, except after a crash of a
-    cluster without journaled or strict keys."""
+    data. With journaled or strict keys, or restore_after_crash, it stops waiting once a majority and one
+    owner of each key are back."""
     skip_unusable_files: bool = False
     """Whether a node starts although it cannot use a snapshot or journal that it needs. The file is kept.
     Entries may then be missing, or have earlier values, so set it for one start only."""

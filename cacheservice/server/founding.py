@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from cacheservice.node.cluster.joining import Evidence, evidence_needed
+from collections.abc import Collection
+
+from cacheservice.node.cluster.configuration import Evidence
+from cacheservice.node.cluster.joining import evidence_to_enter
 from cacheservice.node.node import Node
 from cacheservice.persistence.files import UnusableFiles, format_list, unused_journaled_folders
 from cacheservice.persistence.threads import in_thread
@@ -23,7 +26,7 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     is_running = any(status.vote.accepted.term and status.place for status in statuses.values())
     # Nodes that share data_dir have locked their folders by the time they respond.
     unused = "" if is_running or node.agreement.vote.accepted.term else await _unused_folders(settings)
-    evidence = Evidence.RESPONSE if unused else evidence_needed(node.node_id, statuses)
+    evidence = Evidence.RESPONSE if unused else evidence_to_enter(node.node_id, statuses)
     if evidence is Evidence.NONE:
         return ""
     needs_response = evidence is Evidence.RESPONSE
@@ -33,13 +36,18 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     if awaited:
         return (
             f"this node waits for {format_list(awaited)}, which may be serving behind a network partition, "
-            "or hold journaled or strict keys. Start these nodes; if they are gone for good, "
+            "or have newer data on disk. Start these nodes; if they are gone for good, "
             "remove them from seeds"
             f"{unused and f'. Also, {unused}'} ({_DOCS})"
         )
     if unused:
         raise UnusableFiles(f"cannot start, because {unused} ({_FOLDER_DOCS})")
     return ""
+
+
+async def missing_seeds(gossip: Gossip, node_ids: Collection[str], evidence: Evidence) -> list[str]:
+    """Serves `Agreement.missing_seeds`. A seed that runs must be among the nodes that the round has heard."""
+    return await gossip.silent_seeds(node_ids, or_closed=evidence is Evidence.RESPONSE, or_running=True)
 
 
 async def _unused_folders(settings: Settings) -> str:

@@ -357,6 +357,7 @@ class Configuration(_message.Message):
     IS_MOVING_FIELD_NUMBER: _builtins.int
     IS_LAGGING_FIELD_NUMBER: _builtins.int
     LOST_IN_FIELD_NUMBER: _builtins.int
+    MISSING_EVIDENCE_FIELD_NUMBER: _builtins.int
     COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
@@ -370,6 +371,8 @@ class Configuration(_message.Message):
     """True while a node is excluded, or waits for its hints."""
     lost_in: _builtins.int
     """The latest term in which lost entries were given up, or all nodes had restarted."""
+    missing_evidence: _builtins.int
+    """Volatile keys are read-only until each seed: 1 responds or has a closed port, 2 responds. 0 if they are not."""
     completions_lost_ms: _builtins.int
     """The highest completions_lost_ms of the members."""
     @_builtins.property
@@ -396,11 +399,12 @@ class Configuration(_message.Message):
         is_moving: _builtins.bool = ...,
         is_lagging: _builtins.bool = ...,
         lost_in: _builtins.int = ...,
+        missing_evidence: _builtins.int = ...,
         completions_lost_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "lost_in", b"lost_in", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "lost_in", b"lost_in", "missing_evidence", b"missing_evidence", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -498,6 +502,7 @@ class NodeStatus(_message.Message):
     COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     GUARANTEES_DIGEST_FIELD_NUMBER: _builtins.int
     TRUSTS_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    IS_NEW_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its Seat.process."""
     disk: _builtins.int
@@ -527,7 +532,9 @@ class NodeStatus(_message.Message):
     guarantees_digest: _builtins.int
     """A checksum of the guarantee of each namespace. Nodes warn if theirs differ."""
     trusts_snapshot: _builtins.bool
-    """True if its snapshot counts although a voter is missing: it is final, or an operator has asked for it."""
+    """True if its snapshot counts although a voter is missing: an operator has asked for it."""
+    is_new: _builtins.bool
+    """True if its process knows no committed term in which it was a member."""
     @_builtins.property
     def place(self) -> Global___RingPlace:
         """The place that it asks for; absent while it starts or leaves."""
@@ -571,10 +578,11 @@ class NodeStatus(_message.Message):
         completions_lost_ms: _builtins.int = ...,
         guarantees_digest: _builtins.int = ...,
         trusts_snapshot: _builtins.bool = ...,
+        is_new: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "trusts_snapshot", b"trusts_snapshot", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "trusts_snapshot", b"trusts_snapshot", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,7 @@ def verify(folder: Path, model: str, defines: str, optimization: str) -> str:
     [
         ("agreement", "TERMS=3"),
         ("lifelines", ""),
+        ("restarts", ""),
         ("replication", "NODES=3 COPIES=2 WRITES=2 FAULTS=2"),
         ("replication", "NODES=4 COPIES=3 WRITES=2 FAULTS=1 JOINING=1"),
     ],
@@ -51,6 +52,8 @@ def test_no_reachable_state_has_an_anomaly(tmp_path: Path, model: str, bounds: s
         ("lifelines", "NO_LIFELINE"),
         ("lifelines", "NO_CLOSED_PORT"),
         ("lifelines", "NO_ANNOUNCEMENT"),
+        ("restarts", "NO_LOST_VOTER"),
+        ("restarts", "NO_SEED_RESPONSE"),
         ("replication", "NO_FENCING ANOMALIES=LOST_UPDATE FAULTS=1"),
         ("replication", "NO_RANKS ANOMALIES=LOST_UPDATE FAULTS=1"),
         ("replication", "NO_ABSENCE ANOMALIES=RESURRECTION FAULTS=1 WRITES=1"),

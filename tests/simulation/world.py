@@ -7,7 +7,8 @@ same for the same seed.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from itertools import compress
 from random import Random
 from typing import Any, TypeVar
 
@@ -28,8 +29,8 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
-from cacheservice.node.cluster.configuration import Configuration, Lifeline, Message, Status
-from cacheservice.node.cluster.joining import Evidence, evidence_needed
+from cacheservice.node.cluster.configuration import Configuration, Evidence, Lifeline, Message, Status
+from cacheservice.node.cluster.joining import evidence_to_enter
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
@@ -145,6 +146,7 @@ class SimNode(DirectTransport):
             region_transport=world.region_transport,
         )
         self.node.agreement.on_vote = self._feed_lifelines
+        self.node.agreement.missing_seeds = self._missing_seeds
         self.addresses: dict[str, str] = {}
         self.is_open = False
         """Whether it serves clients."""
@@ -276,26 +278,28 @@ class SimNode(DirectTransport):
         self.handle(Enter())
 
     async def _await_seeds(self) -> None:
-        """What server/founding.py does. Like a headless Service, the seeds name the nodes that exist."""
+        """What server/founding.py does."""
         while self.world.has_complete_seeds:
             members = (member.node_id for member in self.core.members if member.is_reachable)
             statuses = await self.node.agreement.statuses(members)
-            evidence = evidence_needed(self.node_id, statuses)
-            missing = [node.address for node in self.world.nodes.values() if node.node_id not in statuses]
-            if evidence is Evidence.NONE or not missing:
-                return
-            if evidence is not Evidence.RESPONSE and not any(
-                await asyncio.gather(*map(self._is_silent, missing))
-            ):
+            evidence = evidence_to_enter(self.node_id, statuses)
+            if not (evidence and await self._missing_seeds(statuses, evidence, or_running=False)):
                 return
             await asyncio.sleep(1)
 
-    async def _is_silent(self, address: str) -> bool:
-        try:
-            await self.world.network.call(self.address, address, 1_000, lambda _: asyncio.sleep(0))
-        except PeerUnreachable as failure:
-            return not failure.is_refused
-        return False
+    async def _missing_seeds(
+        self, node_ids: Collection[str], evidence: Evidence, *, or_running: bool = True
+    ) -> list[str]:
+        async def is_missing(address: str) -> bool:
+            try:
+                await self.world.network.call(self.address, address, 1_000, lambda _: asyncio.sleep(0))
+            except PeerUnreachable as failure:
+                return evidence is Evidence.RESPONSE or not failure.is_refused
+            return evidence is Evidence.RESPONSE or or_running
+
+        seeds = self.world.seeds if self.world.has_complete_seeds else {}
+        asked = [address for node_id, address in seeds.items() if node_id not in node_ids]
+        return list(compress(asked, await asyncio.gather(*map(is_missing, asked))))
 
     def _settled(self) -> None:
         if self.core.local.phase is Phase.WARMING:
@@ -403,6 +407,10 @@ class World:
         self.disks.are_there = has_disks
         self.has_complete_seeds = True
         """If False, starting nodes do not know of the nodes that they cannot reach."""
+        self.has_fixed_seeds = False
+        """Whether the seeds go on naming nodes that have stopped, which a headless Service does not."""
+        self.seeds: dict[str, str] = {}
+        """By node id, the addresses that starting nodes check."""
         self.may_miss = False
         """Whether both owners of an entry may be away, to return with it."""
         self.may_be_old = False
@@ -421,7 +429,7 @@ class World:
         zone = f"z{place % self._zones}" if self._zones > 1 else ""
         host = f"h{place}" if self._workers > 1 else ""
         node = Process().context.run(self.node_kind, self, node_id, address, zone, host, seeds, skew_ms)
-        self.nodes[node_id] = node
+        self.nodes[node_id], self.seeds[node_id] = node, address
         return node
 
     def addresses(self, spare: int = 0) -> list[str]:
@@ -431,6 +439,8 @@ class World:
     def crash(self, node_id: str) -> None:
         self.note(f"{node_id} crashes")
         self.nodes.pop(node_id).crash()
+        if not self.has_fixed_seeds:
+            del self.seeds[node_id]
 
     async def drain(self, node: SimNode, seconds: float = 30) -> None:
         """As a node that is told to stop."""

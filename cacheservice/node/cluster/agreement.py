@@ -21,6 +21,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.configuration import (
     Configuration,
+    Evidence,
     Lifeline,
     Message,
     Progress,
@@ -28,6 +29,7 @@ from cacheservice.node.cluster.configuration import (
     Step,
     Vote,
 )
+from cacheservice.node.cluster.joining import evidence_needed, has_durable_majority
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
@@ -98,6 +100,8 @@ class Agreement:
         self.disk = process if storage is None else storage.disk
         self.on_vote: Callable[[], None] = lambda: None
         """Called when the result of `has_gone_on_without` may have changed."""
+        self.missing_seeds: Callable[[Collection[str], Evidence], Awaitable[list[str]]] = _no_seeds
+        """Given the nodes that have responded, returns the seeds that fail to give the evidence."""
         self.unreachable = peers.unreachable
         """The nodes that did not respond to the last message, and for each whether its port is closed."""
         self.has_quorum = True
@@ -134,6 +138,7 @@ class Agreement:
         self._round_trip_ms = 0
         """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
         self._lifelines: dict[tuple[str, int], Lifeline] = {}
+        self._is_new = True
         self._has_retired = False
         self._pings: dict[str, asyncio.Task[Status | None]] = {}
         self._tasks: set[asyncio.Task[object]] = set()
@@ -259,6 +264,7 @@ class Agreement:
             self.has_journal_gap,
             self._replication.progress(),
             trusts_snapshot=self.trusts_snapshot,
+            is_new=self._is_new,
             guarantees_digest=self._guarantees_digest,
             completions_lost_ms=self._shard.completions.lost_ms(self._clock.now_ms()),
         )
@@ -298,6 +304,7 @@ class Agreement:
         self.has_quorum = True
         self._shard.term_began(configuration.term, configuration.first_version)
         self.terms += 1
+        self._is_new &= not joined
         ownership.adopt(configuration, joined)
         self.on_vote()
         if joined and configuration.has_all_quorums:
@@ -506,7 +513,7 @@ class Agreement:
         """Polls the nodes, and changes the configuration if needed. Returns False if that fails."""
         async with self._reviewing:
             promised_at = self._promised_at
-            survey = replace(await self._poll(), forgotten=forgotten)
+            survey = await self._poll(forgotten)
             participants = choose_participants(survey, self._node_id)
             if promised_at != self._promised_at or self._node_id not in participants:
                 return False
@@ -525,7 +532,7 @@ class Agreement:
             self._needs_review.set()
             return False
 
-    async def _poll(self) -> Survey:
+    async def _poll(self, forgotten: frozenset[str]) -> Survey:
         """Asks the nodes for their statuses. A member that is already late gets a fifth of the usual time."""
         late, self._suspects = (self._suspects | self.unreachable.keys()) - self._dead(), set()
         asked = sorted(
@@ -536,13 +543,39 @@ class Agreement:
         )
         statuses = _responses(asked, await asyncio.gather(*calls))
         statuses[self._node_id] = self._status(-1)
+        missing = Evidence.NONE if forgotten else await self._check_seeds(statuses)
         closed = {each for each, is_closed in self.unreachable.items() if is_closed}
         starting = {each for each, status in statuses.items() if not (status.place or status.is_leaving)}
         ended = Survey(statuses).ended() - statuses.keys()
         alive = self._peers.view.active.union(statuses) - closed - ended - starting
         # A firewall can feign a closed port, and a proxy the end of a lifeline, so it takes both.
         stopped = frozenset(starting | ended & (closed | self._peers.view.left))
-        return Survey(statuses, alive, self._dead() - alive, self._overdue(), stopped=stopped)
+        return Survey(statuses, alive, self._dead() - alive, self._overdue(), forgotten, stopped, missing)
+
+    async def _check_seeds(self, statuses: dict[str, Status]) -> Evidence:
+        """Returns the next `Configuration.missing_evidence`; see joining.py.
+
+        Changes `statuses`, so that new processes which cannot be admitted count as still starting.
+        """
+
+        def entering() -> list[str]:
+            return [each for each, status in statuses.items() if status.is_new and status.place]
+
+        def needed() -> Evidence:
+            owed = Survey(statuses).latest().missing_evidence
+            return max((evidence_needed(each, statuses) for each in entering()), default=owed)
+
+        if not needed():
+            return Evidence.NONE
+        if unasked := self._peers.view.starting - statuses.keys() - self.unreachable.keys():
+            statuses |= await self.statuses(unasked)
+        evidence = needed()
+        if not (evidence and await self.missing_seeds(statuses, evidence)):
+            return Evidence.NONE
+        if has_durable_majority(statuses):
+            return evidence
+        statuses |= {each: replace(statuses[each], place=None) for each in entering()}
+        return Survey(statuses).latest().missing_evidence
 
     async def _propose(self, survey: Survey, participants: frozenset[str], ballot: int) -> bool:
         """Runs both phases. Each needs all participants, because they will hold each other's writes."""
@@ -555,11 +588,10 @@ class Agreement:
         ):
             return False
         promised = replace(survey, statuses={**survey.statuses, **promises})
-        if (
-            promised.latest().term != survey.latest().term
-            and choose_participants(promised, self._node_id) != participants
+        if promised.latest().term != survey.latest().term and (
+            promised.latest().missing_evidence or choose_participants(promised, self._node_id) != participants
         ):
-            return False  # Another proposer was faster, and may have excluded one of these participants.
+            return False  # Another proposer was faster, and may have excluded a participant or missed a seed.
         proposal = successor(promised, participants, ballot)
         if proposal is None:
             return False
@@ -583,6 +615,10 @@ class Agreement:
         )
 
 
+async def _no_seeds(_node_ids: Collection[str], _evidence: Evidence) -> list[str]:
+    return []
+
+
 def _responses(node_ids: list[str], statuses: list[Status | None]) -> dict[str, Status]:
     return {node_id: status for node_id, status in zip(node_ids, statuses, strict=True) if status is not None}
 
@@ -600,6 +636,11 @@ def _log_change(before: Configuration, after: Configuration) -> None:
             "If the data is lost for good, run `cacheservice forget %s`",
             ", ".join(awaited),
             " ".join(awaited),
+        )
+    if after.missing_evidence and not before.missing_evidence:
+        _log.warning(
+            "only journaled and strict keys can be written until all seeds respond. If a node is gone "
+            "for good, run `cacheservice forget` with its id, and remove it from seeds"
         )
     if before.members != after.members:
         excluded = ", ".join(sorted(after.seats.keys() - after.members))

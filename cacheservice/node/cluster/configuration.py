@@ -30,6 +30,14 @@ Voters: TypeAlias = frozenset[tuple[str, int]]
 """The nodes among which a majority is counted, each as (node id, `Seat.disk`)."""
 
 
+class Evidence(IntEnum):
+    """What the nodes need from each seed to admit a new process; see joining.py."""
+
+    NONE = 0
+    RESPONSE_OR_CLOSED_PORT = 1
+    RESPONSE = 2
+
+
 class Seat(NamedTuple):
     """A node in a configuration."""
 
@@ -148,6 +156,8 @@ class Configuration:
     """Completion records that are older than their retention period minus this time may be missing."""
     lost_in: int = 0
     """The latest term in which lost entries were given up, or all nodes had restarted; 0 if there is none."""
+    missing_evidence: Evidence = Evidence.NONE
+    """Volatile keys are read-only until the seeds give it: members were admitted for the other keys' sake."""
 
     @property
     def history(self) -> tuple[int, int]:
@@ -167,7 +177,9 @@ class Configuration:
     @property
     def may_be_split(self) -> bool:
         """Whether absent nodes may be serving separately."""
-        return bool(self.term and (self.volatile.rivals or self.volatile.is_contested))
+        return bool(
+            self.term and (self.volatile.rivals or self.volatile.is_contested or self.missing_evidence)
+        )
 
     @property
     def has_all_quorums(self) -> bool:
@@ -204,7 +216,7 @@ class Configuration:
         return all(self.joined(each, before.seats[each].process) for each in before.members)
 
     def unheard(self) -> list[str]:
-        """Returns the rivals that are expected back after a crash of all members.
+        """Returns the rivals that are expected back after a restart of all members.
 
         They may have replaced any restored entry, so volatile keys are refused meanwhile.
         """
@@ -224,7 +236,7 @@ class Configuration:
 
     def refuses_keys(self, guarantee: Guarantee) -> bool:
         """Whether keys are unavailable, because they lack their quorum or their holders are away."""
-        if guarantee is Guarantee.VOLATILE and self.term and self.unheard():
+        if guarantee is Guarantee.VOLATILE and self.term and (self.missing_evidence or self.unheard()):
             return True
         return not self.has_quorum(guarantee) or bool(self.placements[guarantee].awaited(self.seats))
 
@@ -326,7 +338,9 @@ class Status:
     guarantees_digest: int = 0
     """A hash of each namespace's guarantee, by which nodes notice that their settings differ."""
     trusts_snapshot: bool = False
-    """Whether the node's snapshot counts without all voters: it is final, or an operator has asked for it."""
+    """Whether an operator has asked for the node's snapshot, so that it counts without all voters."""
+    is_new: bool = False
+    """Whether the process knows no committed term in which it was a member."""
 
 
 class Step(IntEnum):

@@ -1,45 +1,55 @@
-"""Decides what a starting node must know about its seeds before it enters the ring.
+"""Decides what the nodes must know about their seeds before a new process may change volatile keys.
 
-The sides of a partition judge each other by their numbers, and by which processes have ended. A node that
-starts on one side would make the other side's judgement wrong. So it may join nodes that are certain to be
-the only ones that serve, and must otherwise rule out that a seed is serving behind a partition.
+The sides of a partition judge each other by their numbers, and by which processes have ended. Stopped nodes
+judge their snapshots by the disks of their voters. A process that starts unseen would make either judgement
+wrong. So it may join nodes that are certain to be the only ones that serve, and otherwise needs evidence from
+every seed. The round that admits it gathers that evidence (`Agreement._check_seeds`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from enum import Enum, auto
 
-from cacheservice.node.cluster.configuration import Status
+from cacheservice.node.cluster.configuration import Evidence, Placement, Status
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.shard.namespaces import Guarantee
 
 
-class Evidence(Enum):
-    """What a starting node needs from each seed."""
-
-    NONE = auto()
-    RESPONSE_OR_CLOSED_PORT = auto()
-    RESPONSE = auto()
-
-
 def evidence_needed(node_id: str, statuses: Mapping[str, Status]) -> Evidence:
-    """`statuses` are those of the starting node, and of all nodes that it reaches."""
-    latest = Survey(statuses).latest()
+    """`statuses` are those of the new process, and of all nodes that respond."""
+    latest, own = Survey(statuses).latest(), statuses[node_id]
+    has_disk = own.disk != own.process
     if not latest.term:
-        # The disk of a stopped seed may have journaled or strict keys.
-        is_volatile = statuses[node_id].guarantees == {Guarantee.VOLATILE}
-        return Evidence.RESPONSE_OR_CLOSED_PORT if is_volatile else Evidence.RESPONSE
+        is_volatile = own.guarantees == {Guarantee.VOLATILE}
+        return Evidence.RESPONSE_OR_CLOSED_PORT if is_volatile and not has_disk else Evidence.RESPONSE
+    if latest.missing_evidence:
+        return latest.missing_evidence
     voters = dict(latest.volatile.voters[-1])
-    running = {each for each, status in statuses.items() if latest.joined(each, status.process)}
+    running = {
+        each for each, status in statuses.items() if latest.joined(each, status.process) and not status.is_new
+    }
     if not latest.may_be_split and (running == latest.members or 2 * len(running) > len(voters)):
         return Evidence.NONE
-    # A majority of the disks must serve journaled and strict keys, even if all its nodes have restarted.
-    disks = {(each, status.disk) for each, status in statuses.items()}
-    for guarantee, placed in latest.placements.items():
-        if guarantee is not Guarantee.VOLATILE and 2 * len(placed.voters[-1] & disks) > len(
-            placed.voters[-1]
-        ):
-            return Evidence.NONE
+    has_volatile_keys = Guarantee.VOLATILE in own.guarantees
+    if not has_volatile_keys and has_durable_majority(statuses):
+        return Evidence.NONE
+    if has_volatile_keys and has_disk and not _has_majority(latest.volatile, statuses):
+        return Evidence.RESPONSE  # The disks behind closed ports may no longer count these nodes as voters.
     # A firewall can feign closed ports, so they do not justify an additional vote.
     return Evidence.RESPONSE if running and node_id not in voters else Evidence.RESPONSE_OR_CLOSED_PORT
+
+
+def evidence_to_enter(node_id: str, statuses: Mapping[str, Status]) -> Evidence:
+    """Returns what a starting node waits for, so that it gets no requests while no round would admit it."""
+    return Evidence.NONE if has_durable_majority(statuses) else evidence_needed(node_id, statuses)
+
+
+def has_durable_majority(statuses: Mapping[str, Status]) -> bool:
+    """Whether the nodes can serve journaled or strict keys, which need no evidence."""
+    placements = Survey(statuses).latest().placements
+    return any(_has_majority(placements[each], statuses) for each in placements.keys() - {Guarantee.VOLATILE})
+
+
+def _has_majority(placed: Placement, statuses: Mapping[str, Status]) -> bool:
+    disks = {(node_id, status.disk) for node_id, status in statuses.items()}
+    return 2 * len(placed.voters[-1] & disks) > len(placed.voters[-1])

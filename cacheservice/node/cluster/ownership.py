@@ -156,6 +156,8 @@ class Ownership:
         """Whether the members lack a majority, so that other nodes may be writing the same keys."""
         self.is_contested = False
         """Whether the members are exactly half of the live voters, so that the other half may serve too."""
+        self.lacks_evidence = False
+        """Whether volatile keys are read-only; see `Configuration.missing_evidence`."""
         self.needs_replication = False
         """False if a write concerns no node but its primary."""
         self._node_id = peers.node_id
@@ -193,6 +195,7 @@ class Ownership:
         self.is_stable = configuration.is_stable and used.issubset(placements)
         self.is_minority = any(each.is_minority for each in placements.values())
         self.is_contested = configuration.volatile.is_contested
+        self.lacks_evidence = bool(configuration.missing_evidence)
         has_replicas = ring.failure_domain_count > 1 and (ring.replication_factor > 1 or self._any_strict)
         self.needs_replication = has_replicas or self.is_minority or not self.is_stable
         self._shard.makes_deltas = self.needs_replication
@@ -303,8 +306,12 @@ class Ownership:
         reason = holders.refusal or f"no node that holds it could be reached ({holders.primary}){_RETRY}"
         return NoOwnerReachable(f"{format_key(key)} is unavailable: {reason}")
 
-    def refusal(self) -> CacheServiceError | None:
-        """Returns the reason why this node currently refuses writes; None if it accepts them."""
+    def refusal(self, keys: Iterable[str] = ()) -> CacheServiceError | None:
+        """Returns the reason why this node refuses all writes, or those of one of the keys; or None."""
+        if self.lacks_evidence and any(
+            self._namespaces.of(key).guarantee is Guarantee.VOLATILE for key in keys
+        ):
+            return NoOwnerReachable(f"a seed does not respond, and may be serving separately{_REMEDY}")
         members, required = len(self._peers.view.ring.members), self._min_members
         if not members:
             return NoOwnerReachable("all nodes are stopping")

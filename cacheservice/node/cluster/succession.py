@@ -9,6 +9,7 @@
 5. If writes may have been acknowledged that no member can list, all volatile entries are dropped: the nodes
    that may have served separately (`_find_rivals`) are lost, or return without a list of their writes.
    A voter whose disk is lost unheard may have written, unless a running node can rule that out.
+   Nodes that may have lost their votes do not write (joining.py, `_may_be_voted_out`).
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
@@ -27,6 +28,7 @@ from cacheservice.node.cluster.configuration import (
     MIN_STRICT_COPIES,
     SEPARATELY_FOUNDED,
     Configuration,
+    Evidence,
     Lifeline,
     Placement,
     Seat,
@@ -54,6 +56,8 @@ class Survey:
     """Nodes whose disks an operator has given up."""
     stopped: frozenset[str] = frozenset()
     """Nodes that serve no clients: their processes have ended, or they are still starting."""
+    missing_evidence: Evidence = Evidence.NONE
+    """What the seeds have failed to give in this round."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
@@ -141,7 +145,7 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
         }
         return each.seats, each.volatile.rivals, each.handoff, each.is_moving, each.is_lagging, quorums
 
-    return outline(before) == outline(after)
+    return outline(before) == outline(after) and before.missing_evidence == after.missing_evidence
 
 
 class _Quorum(IntEnum):
@@ -188,14 +192,14 @@ class _Succession:
             each.trusts_snapshot for each in self._present.values() if each.restored or each.trusts_snapshot
         ]
         self._lacks_witness = not self._running and not (trusts and all(trusts))
-        """Whether all participants have crashed, so that any other voter may have outlived them."""
+        """Whether all participants have been down, so that any other voter may have served without them."""
         self._rivals: Voters = self._find_rivals() if last.term else frozenset()
 
     def configuration(self) -> Configuration | None:
         last, term = self._last, self._term
         if not last.term:
             return self._founding()
-        if self._is_cold and any(map(self._is_about_to_enter, last.seats)):
+        if self._may_be_voted_out() or (self._is_cold and any(map(self._is_about_to_enter, last.seats))):
             return None
         before = self._latest_placements()
         quorums = {guarantee: self._quorum(guarantee, placed) for guarantee, placed in before.items()}
@@ -226,6 +230,7 @@ class _Succession:
             placements=live,
             completions_lost_ms=max(each.completions_lost_ms for each in self._present.values()),
             lost_in=term if is_restored else last.lost_in,
+            missing_evidence=self._survey.missing_evidence,
         )
         if diverged or self._needs_handoff(next_):
             live = {each: replace(placed, ranks_after_hints=placed.ranks) for each, placed in live.items()}
@@ -239,6 +244,18 @@ class _Succession:
             for guarantee, placed in next_.placements.items()
         }
         return replace(next_, placements=before | elected, is_lagging=next_.is_lagging or not next_.is_whole)
+
+    def _may_be_voted_out(self) -> bool:
+        """Whether other nodes may restore their snapshots without asking any of the participants."""
+        if all(each.disk == each.process for each in self._present.values()):
+            return False
+        voters = self._counted(Guarantee.VOLATILE, self._last.volatile.voters[-1])
+        votes = len(self._attending(voters))
+        if not self._running:
+            return not votes and any(node_id in self._survey.statuses for node_id, _ in voters)
+        if self._last.volatile.is_minority or any(each.is_new for each in self._present.values()):
+            return False  # An earlier term, or this round's check of the seeds, has ruled that out.
+        return 2 * votes < len(voters) and any(map(self._has_gone_on, self._rivals))
 
     def _is_about_to_enter(self, node_id: str) -> bool:
         """Whether a restarted node has restored its files, and is about to enter the ring."""
@@ -339,7 +356,7 @@ class _Succession:
             status.vote.accepted.joined(each, status.process) for each, status in self._present.items()
         )
         if not (self._running or any(were_members)):
-            return False  # Restarted nodes know no addresses. They have asked their seeds (joining.py).
+            return False  # Restarted nodes know no addresses. This round has asked the seeds (joining.py).
         survey, node_ids = self._survey, dict(voters).keys()
         # The earlier process of a starting node may have ended on the other side.
         starting = (node_ids & survey.stopped & survey.statuses.keys()) - survey.ended()
@@ -399,21 +416,8 @@ class _Succession:
         has_kept_running = status.place and status.vote.accepted.joined(rival[0], status.process)
         return not (has_kept_running or _has_unlisted_writes(rival[0], status, placed))
 
-    def _may_restart_unseen(self, rival: tuple[str, int]) -> bool:
-        """Whether a rival's disk is one of an absent majority, which waits for no seed (joining.py)."""
-        last, seat = self._last, self._last.seats.get(rival[0])
-        if (seat and seat.disk == seat.process) or (self._is_cold and rival not in last.volatile.rivals):
-            return False  # It has no disk, or all nodes are stopping together.
-        return any(
-            2 * len(self._attending(placed.voters[-1])) < len(placed.voters[-1])
-            for guarantee, placed in last.placements.items()
-            if guarantee is not Guarantee.VOLATILE
-        )
-
     def _has_stopped_in_time(self, rival: tuple[str, int]) -> bool:
         """Whether a rival has ended before it accepted a term without the participants, and cannot serve."""
-        if self._may_restart_unseen(rival):
-            return False
         is_confirmed = rival[0] in self._survey.stopped or rival[0] in self._survey.statuses
         return is_confirmed and any(
             each.has_ended and not each.has_gone_on for each in self._lifelines_to(rival)

@@ -229,7 +229,7 @@ class Regions:
             raise NotReady("this node is not the primary of these keys")
         if request.action is Action.COMPARE:
             return [position for position, row in enumerate(rows) if differs(shard, row, now)]
-        if (refusal := self._ownership.refusal()) is not None:
+        if (refusal := self._ownership.refusal(row.name for row in rows)) is not None:
             raise refusal
         if request.region == self.outbox.region:  # The removals of a comparison, which do not travel.
             return await self._commit([removal(shard, row.name, now) for row in rows], now + timeout_ms)

@@ -9,6 +9,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.node.cluster.configuration import (
     MAX_FORKS,
     Configuration,
+    Evidence,
     Lifeline,
     Message,
     Placement,
@@ -65,6 +66,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
         trusts_snapshot=status.trusts_snapshot,
+        is_new=status.is_new,
         **status.progress._asdict(),
     )
 
@@ -91,6 +93,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
         trusts_snapshot=status.trusts_snapshot,
+        is_new=status.is_new,
     )
 
 
@@ -118,6 +121,7 @@ def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
         term=configuration.term,
         completions_lost_ms=configuration.completions_lost_ms,
         lost_in=configuration.lost_in,
+        missing_evidence=configuration.missing_evidence,
         first_version=configuration.first_version,
         seats={node_id: pb.Seat(**seat._asdict()) for node_id, seat in configuration.seats.items()},
         target=map(_place_to_proto, configuration.target),
@@ -147,6 +151,7 @@ def _configuration(message: pb.Configuration) -> Configuration:
         message.is_lagging,
         completions_lost_ms=message.completions_lost_ms,
         lost_in=message.lost_in,
+        missing_evidence=Evidence(min(message.missing_evidence, Evidence.RESPONSE)),
     )
 
 

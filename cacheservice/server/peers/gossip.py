@@ -161,10 +161,13 @@ class Gossip:
         own = {self._core.local.address, *self._own_seeds}
         return [address for address in self._seeds.addresses if address not in own]
 
-    async def silent_seeds(self, node_ids: Collection[str], *, or_closed: bool) -> list[str]:
+    async def silent_seeds(
+        self, node_ids: Collection[str], *, or_closed: bool, or_running: bool = False
+    ) -> list[str]:
         """Returns the seeds and sibling workers that neither respond nor refuse connections.
 
         With `or_closed`, returns all at which none of the given members responds, and unresolved names.
+        With `or_running`, also returns those at which another member than the given ones responds.
         """
         reached = {member.address for member in self._core.members if member.node_id in node_ids}
         # A member may advertise another address than the one that its seed resolves to.
@@ -173,7 +176,7 @@ class Gossip:
             for address, node_id in zip(
                 asked, await asyncio.gather(*map(self._node_id_at, asked)), strict=True
             ):
-                if node_id in node_ids or not (or_closed or node_id is None):
+                if node_id in node_ids or not (or_closed or node_id is None or (or_running and node_id)):
                     reached.add(address)
         return [each for each in self._seeds.missing(reached) if or_closed or each in asked]
 

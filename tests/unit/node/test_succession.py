@@ -202,7 +202,9 @@ def test_a_survivor_that_was_left_behind_distrusts_its_entries() -> None:
 def test_a_survivor_keeps_its_entries_only_if_the_others_crashed_in_its_term(has_gone_on: bool) -> None:
     nodes = Nodes("abc")
     nodes.update("a", lifelines=lifelines("bc", has_gone_on=has_gone_on))
-    alone = nodes.elect("a", stopped="bc")
+    if has_gone_on:  # They may have taken its vote, and would then restore their snapshots without it.
+        assert nodes.draft("a", stopped="bc") is None
+    alone = nodes.elect("a", stopped="bc", forgotten="bc" * has_gone_on)
     assert ("a" in alone.volatile.disks) != has_gone_on
     assert nodes.elect("a", stopped="bc").seats == alone.seats
 

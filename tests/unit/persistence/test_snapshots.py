@@ -112,7 +112,14 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
     monkeypatch.setattr("cacheservice.node.cluster.agreement.OVERDUE_MS", 600_000)
     monkeypatch.setattr(SnapshotReader, "blocks", slowly)
     async with asyncio.timeout(60):
-        await use(tmp_path, beside_another, restore_timeout_seconds=0, restore_wait_seconds=0)
+        # The first node serves its snapshot before the other is back.
+        await use(
+            tmp_path,
+            beside_another,
+            restore_timeout_seconds=0,
+            restore_wait_seconds=0,
+            restore_after_crash=True,
+        )
     assert await use(tmp_path, node_id="n2") == {key: VALUES[key] for key in KEYS[100:]}
 
 
@@ -285,7 +292,7 @@ async def test_a_node_that_went_before_the_others_does_not_bring_back_what_they_
         staying = await started(stack, node_id="n2", data_dir=tmp_path)
         client = await stack.enter_async_context(Client(address_of(staying), timeout=20))
         async with AsyncExitStack() as first:
-            going = await started(first, data_dir=tmp_path, seeds=(address_of(staying),))
+            going = await started(first, data_dir=tmp_path, seeds=(address_of(staying),), drain_seconds=60)
             await until(
                 lambda: all(len(each._node.ownership.configuration.seats) == 2 for each in (going, staying))
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -35,11 +36,16 @@ def durable(tmp_path: Path) -> dict[str, Any]:
     return {"data_dir": tmp_path, "journal": "write"}
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
+@pytest.mark.parametrize("kind", ["journal", "strict", "snapshots"])
 async def test_empty_nodes_wait_for_a_silent_seed(
-    stack: AsyncExitStack, durable: dict[str, Any], is_strict: bool
+    stack: AsyncExitStack, durable: dict[str, Any], kind: str
 ) -> None:
-    settings = {"consistency": "strict"} if is_strict else durable
+    kinds: dict[str, dict[str, Any]] = {
+        "journal": durable,
+        "strict": {"consistency": "strict"},
+        "snapshots": {"data_dir": durable["data_dir"]},
+    }
+    settings = kinds[kind]
     one, _ = await joining(stack, node_id="n1", seeds=[NOBODY], **settings)
     two, _ = await joining(stack, node_id="n2", seeds=[NOBODY, address_of(one)], **settings)
     assert f"waits for {NOBODY}," in await refused(one)
@@ -57,9 +63,19 @@ async def test_a_node_serves_alone_only_once_silent_seeds_have_closed_their_port
             pass
     with socket.create_server(("127.0.0.1", 0)) as silent:
         seeds = [NOBODY, f"127.0.0.1:{silent.getsockname()[1]}"]
-        server, _ = await joining(stack, node_id="n1", seeds=seeds, data_dir=tmp_path)
+        server, _ = await joining(stack, node_id="n1", seeds=seeds, data_dir=tmp_path if has_data else None)
         assert f"waits for {seeds[1]}," in await refused(server)
     await until(server._node.ownership.is_serving)
+
+
+async def test_the_round_that_admits_a_node_checks_the_seeds_itself(
+    stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app, "reason_to_wait", lambda *_: asyncio.sleep(0, ""))
+    server, _ = await joining(stack, node_id="n1", seeds=[NOBODY], data_dir=tmp_path)
+    await until(lambda: bool(server._node.ring.members))
+    assert not await server._node.agreement._review()
+    assert not server._node.ownership.term
 
 
 async def test_a_seed_may_respond_at_another_address_than_it_advertises(stack: AsyncExitStack) -> None:
