@@ -27,6 +27,8 @@ BATCHES_PER_USE = 4
 That still ranks entries well enough for handoff, and saves a tenth of the time of a large read.
 """
 REMOVALS_PER_STEP = 500
+TAG_LOOKUPS_PER_STEP = 2_000
+"""Number of look-ups, one for each tag in each segment, after which a step of an invalidation ends."""
 ROOM_BYTES = 1_024
 """Upper estimate of the overhead of a new entry, in bytes."""
 MIN_ENTRY_BYTES = 80

@@ -197,6 +197,10 @@ class TagIndex:
             return []
         return list(stored) if isinstance(stored, dict) else [stored]
 
+    def slots_with_any(self, tags: list[str]) -> list[int]:
+        """Slots of the entries that have any of `tags`, once for each of them."""
+        return [slot for tag in tags if tag in self._slots for slot in self.slots(tag)]
+
     def copy(self, renumbering: Renumbering) -> TagIndex:
         """Returns an index of the slots that `renumbering` keeps."""
         copy = TagIndex()

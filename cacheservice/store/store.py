@@ -25,6 +25,7 @@ from cacheservice.store.bounds import (
     ROOM_BYTES,
     SEGMENTS_PER_STEP,
     SPARE_SHIFT,
+    TAG_LOOKUPS_PER_STEP,
 )
 from cacheservice.store.curve import HitRatioCurve
 from cacheservice.store.entry import cost_in_bytes, dead_before, origin_of, version_of
@@ -356,14 +357,22 @@ class Store:
     def invalidate_tag(
         self, tags: list[str], version: int, is_spared: Callable[[str], bool] | None = None
     ) -> Iterator[list[RemovedEntry]]:
-        """Removes the entries with any of `tags` whose origin is at most `version`, and yields them, from
-        one segment per step.
+        """Removes the entries with any of `tags` whose origin is at most `version`, and yields them.
 
-        A step costs a look-up per tag, and a deletion for each of up to REMOVALS_PER_STEP entries.
+        A step makes about TAG_LOOKUPS_PER_STEP look-ups, and removes up to REMOVALS_PER_STEP entries. It may
+        span many segments, because on a busy node each step waits for a turn of the event loop.
         """
+        keys: list[str] = []
+        lookups = 0
         for segment in self._each_segment():
-            slots = [slot for tag in tags for slot in segment.tags.slots(tag)]
-            yield from self._invalidate(segment.keys(slots), version, is_spared)
+            if slots := segment.tags.slots_with_any(tags):
+                keys.extend(segment.keys(slots))
+            lookups += len(tags)
+            if len(keys) >= REMOVALS_PER_STEP or lookups >= TAG_LOOKUPS_PER_STEP:
+                yield from self._invalidate(keys, version, is_spared)
+                keys = []
+                lookups = 0
+        yield from self._invalidate(keys, version, is_spared)
 
     def invalidate_prefix(
         self, prefix: str, version: int, is_spared: Callable[[str], bool] | None = None

@@ -11,7 +11,13 @@ import pytest
 from cacheservice.errors import EntryTooLarge, Overloaded
 from cacheservice.store import POLICIES, Entry, Packed, Store, cost_of_one, pack, unpack
 from cacheservice.store import store as store_module
-from cacheservice.store.bounds import BATCHES_PER_USE, EXPIRATIONS_PER_STEP, MAX_EVICTIONS
+from cacheservice.store.bounds import (
+    BATCHES_PER_USE,
+    EXPIRATIONS_PER_STEP,
+    MAX_EVICTIONS,
+    REMOVALS_PER_STEP,
+    TAG_LOOKUPS_PER_STEP,
+)
 from cacheservice.store.entry import cost_in_bytes
 from cacheservice.store.expiry import TICK_MS
 from cacheservice.store.segment import HASH_BITS, MAX_ENTRIES
@@ -452,17 +458,17 @@ def scanned(store: Store, prefix: str, page: int | None) -> Iterator[list[str]]:
 @pytest.mark.parametrize("by", ["tag", "prefix"])
 def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_split(by: str) -> None:
     store = Store(1 << 30)
-    for number in range(500):
+    for number in range(3 * REMOVALS_PER_STEP):
         store.set(f"p:{number}", pack(Entry(b"", 1, 0, tags=("red",))))
     segments = len(list(places(store)))
     removed = 0
     others = count()
     for step in store.invalidate_tag(["red"], 1) if by == "tag" else store.invalidate_prefix("p:", 1):
         removed += len(step)
-        for number in islice(others, 200):
+        for number in islice(others, 2 * len(step)):
             store.set(f"q:{number}", PLAIN)
     assert len(list(places(store))) > segments
-    assert removed == store.stats.invalidated == 500
+    assert removed == store.stats.invalidated == 3 * REMOVALS_PER_STEP
     assert all(key.startswith("q:") for key in store)
     check_books(store)
 
@@ -495,7 +501,18 @@ def test_a_store_does_not_reserve_for_more_entries_than_fit() -> None:
     assert len(list(store.counts())) == 1
 
 
-def test_a_step_of_an_invalidation_or_a_scan_looks_at_one_segment(most_in_a_segment: int) -> None:
+@pytest.mark.usefixtures("most_in_a_segment")
+def test_the_steps_of_an_invalidation_by_tag_are_bounded_by_work_and_not_by_segments() -> None:
+    store = Store(1 << 30)
+    for number in range(1_000):
+        store.set(f"p:{number}", pack(Entry(b"", 1, 0, tags=("red", str(number)))))
+    assert list(map(len, store.invalidate_tag(["1", "2", "3"], 1))) == [3]
+    assert len(list(store.invalidate_tag(["blue"] * TAG_LOOKUPS_PER_STEP, 1))) >= len(list(places(store))) > 1
+    assert max(map(len, store.invalidate_tag(["red"], 1))) == REMOVALS_PER_STEP
+    assert not len(store)
+
+
+def test_a_step_of_an_invalidation_by_prefix_or_a_scan_looks_at_one_segment(most_in_a_segment: int) -> None:
     store = Store(1 << 30)
     for number in range(1_000):
         store.set(f"p:{number}", pack(Entry(b"", 1, 0, tags=("red",))))
@@ -503,5 +520,5 @@ def test_a_step_of_an_invalidation_or_a_scan_looks_at_one_segment(most_in_a_segm
     ends = [end for end, _ in store.scan("p:", 0)]
     assert ends == sorted(set(ends))
     assert ends[-1] == 1 << HASH_BITS
-    assert max(map(len, store.invalidate_tag(["red"], 1))) <= most_in_a_segment
+    assert max(map(len, store.invalidate_prefix("p:", 1))) <= most_in_a_segment
     assert list(store.scan("p:", 0, 1 << HASH_BITS)) == []
