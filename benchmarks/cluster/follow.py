@@ -1,14 +1,16 @@
 """Time from a commit in PostgreSQL to the invalidation, beside that of a delete by the application.
 
-python -m benchmarks follow [--rate 1000] [--seconds 10] [--rows 1000000]
+python -m benchmarks follow [--rate 1000] [--seconds 10] [--rows 1000000] [--entries 1000000]
 
 Each row is updated in a transaction of its own. The time runs from before the UPDATE is sent until a watcher
-of the node hears of the invalidation. Then one transaction updates all rows.
+of the node hears of the invalidation. Then one transaction updates all rows. The node holds `--entries` other
+entries without tags, because the cost of a tag grows with their number.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -19,9 +21,9 @@ from threading import Thread
 
 import grpc
 
-from benchmarks.harness.servers import peak_mib
+from benchmarks.harness.servers import cpu_seconds, peak_mib
 from cacheservice import SyncClient
-from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.testing.follower import FollowerProcess
 from cacheservice.testing.postgres import Postgres
 from cacheservice.v1.cache_pb2 import WatchRequest
@@ -32,18 +34,23 @@ TAGS = '[tables.users]\ntags = ["user:{id}"]\ntagged_prefixes = ["user:"]'
 
 
 class Benchmark:
-    def __init__(self, database: Postgres, cache: SyncClient, address: str, rate: int, seconds: int) -> None:
+    def __init__(
+        self, database: Postgres, cache: SyncClient, node: NodeProcess, rate: int, seconds: int
+    ) -> None:
         self._database = database
         self._cache = cache
-        self._address = address
+        self._node = node
         self._rate = rate
         self._keys = [f"user:{number}" for number in range(rate * seconds)]
 
     def latency(self, name: str, after_commit: Callable[[str], object] = len) -> float:
         """Prints a row, and returns its 99th percentile in milliseconds."""
-        self._cache.set_many(dict.fromkeys(self._keys, b"old"))
+        for key in self._keys:
+            self._cache.set(key, b"old", tags=[key])
+        gc.freeze()  # A full collection in this process would count as latency.
+        cpu_before = cpu_seconds([self._node.process.pid])
         heard: dict[str, float] = {}
-        with grpc.insecure_channel(self._address) as channel:
+        with grpc.insecure_channel(self._node.address) as channel:
             events = CacheServiceStub(channel).Watch(WatchRequest(prefixes=["user:"]))
             next(events)
 
@@ -56,9 +63,12 @@ class Benchmark:
             Thread(target=listen, daemon=True).start()
             sent = self._update(after_commit)
             wait_until(lambda: len(heard) == len(sent), "all invalidations", 60)
+        cpu = (cpu_seconds([self._node.process.pid]) - cpu_before) * 1e6 / len(sent)
+        assert not self._cache.get_many(self._keys)
         cuts = quantiles([(heard[key] - at) * 1_000 for key, at in zip(self._keys, sent, strict=True)], n=100)
         rate = len(sent) / (sent[-1] - sent[0])
-        print(f"{name:24}{rate:6,.0f} rows/s   p50 {cuts[49]:6.1f} ms   p99 {cuts[98]:6.1f} ms", flush=True)
+        times = f"p50 {cuts[49]:6.1f} ms   p99 {cuts[98]:6.1f} ms"
+        print(f"{name:24}{rate:6,.0f} rows/s   {times}   node's CPU {cpu:4.0f} µs a row", flush=True)
         return cuts[98]
 
     def large_transaction(self, follower: FollowerProcess, rows: int) -> None:
@@ -88,13 +98,14 @@ def main() -> None:
     parser.add_argument("--rate", type=int, default=1_000)
     parser.add_argument("--seconds", type=int, default=10)
     parser.add_argument("--rows", type=int, default=1_000_000)
+    parser.add_argument("--entries", type=int, default=1_000_000)
     given = parser.parse_args()
     if given.rows < given.rate * given.seconds:
         parser.error("--rows must be at least --rate times --seconds")
     with (
         TemporaryDirectory() as folder,
         Postgres(autovacuum="off") as database,
-        ProcessCluster(1, folder=Path(folder)) as cluster,
+        ProcessCluster(1, folder=Path(folder), max_memory="1GiB") as cluster,
         SyncClient(cluster.addresses, timeout=20) as cache,
     ):
         database.sql("CREATE TABLE users AS SELECT generate_series(0, %s) id, 0 visits", given.rows - 1)
@@ -102,18 +113,20 @@ def main() -> None:
             "ALTER TABLE users ADD PRIMARY KEY (id); CREATE PUBLICATION cacheservice FOR TABLE users"
         )
         address, mapping = cluster.addresses[0], Path(folder, "follow.toml")
-        benchmark = Benchmark(database, cache, address, given.rate, given.seconds)
+        for start in range(0, given.entries, 1_000):
+            cache.set_many({f"other:{number}": b"" for number in range(start, start + 1_000)})
+        benchmark = Benchmark(database, cache, cluster.running[0], given.rate, given.seconds)
         direct = benchmark.latency("delete after commit", cache.delete)
+        mapping.write_text(TAGS)
+        with FollowerProcess(database.url, mapping, address) as follower:
+            follower.wait_ready()
+            benchmark.latency("follow, a tag per row")
         mapping.write_text(KEYS)
         with FollowerProcess(database.url, mapping, address) as follower:
             follower.wait_ready()
             followed = benchmark.latency("follow, a key per row")
             print(f"p99 is {followed / direct:.1f} times that of delete after commit")
             benchmark.large_transaction(follower, given.rows)
-        mapping.write_text(TAGS)
-        with FollowerProcess(database.url, mapping, address) as follower:
-            follower.wait_ready()
-            benchmark.latency("follow, a tag per row")
 
 
 if __name__ == "__main__":

@@ -5,8 +5,10 @@
 lag     Writes at a fixed rate in one region, and polls the other for every tenth key. The lag runs from the
         time at which a write was due to the first read that shows it, so it includes the write and a poll.
 writes  Callers write as fast as they can, in turns to a cluster without regions and to one with a peer. Keys
-        do not repeat while they are queued. The peer takes CPU time from the same machine, so the sending
-        nodes' CPU time per write, up to the peer's last acknowledgement, is printed too.
+        do not repeat while they are queued. In the first table all processes share all cores, so the peer
+        takes CPU time from the writes. In the second, the callers and their cluster have half of the cores,
+        and the peer and the links the rest. CPU times are per write, of all nodes of a region, up to the
+        peer's last acknowledgement.
 loss    Readers with Zipf-distributed keys fill one region, which is killed. They go on in the other region.
         Then the first one starts again, empty, and warms itself.
 
@@ -17,14 +19,18 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import json
+import os
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
+from contextlib import suppress
+from multiprocessing import active_children, get_context
+from pathlib import Path
 from random import Random
 from statistics import median, quantiles
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import uvloop
 
@@ -61,6 +67,7 @@ def in_client(work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T
 
 
 def _run(work: Callable[..., Coroutine[Any, Any, T]], arguments: Sequence[Any]) -> T:
+    gc.freeze()  # A full collection of the imported modules would count as lag.
     return uvloop.run(work(*arguments))
 
 
@@ -80,7 +87,18 @@ def wait_in_sync(*clusters: ProcessCluster) -> float:
 
 
 def cpu_of(cluster: ProcessCluster) -> float:
-    return cpu_seconds([node.process.pid for node in cluster.running])
+    return cpu_seconds(processes_of(cluster))
+
+
+def processes_of(*clusters: ProcessCluster) -> list[int]:
+    return [node.process.pid for cluster in clusters for node in cluster.running]
+
+
+def pin(processes: Iterable[int], cores: Sequence[int]) -> None:
+    for process in processes:
+        for thread in Path(f"/proc/{process}/task").iterdir():
+            with suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread.name), cores)
 
 
 async def fill(addresses: list[str], keys: list[str]) -> None:
@@ -154,26 +172,47 @@ async def write_rate(addresses: list[str], namespace: str, count: int) -> float:
         return count / (time.perf_counter() - began)
 
 
-def measure_writes(regions: ProcessRegions, options: argparse.Namespace) -> None:
-    def turn(cluster: ProcessCluster, namespace: str) -> tuple[float, float]:
-        before = cpu_of(cluster)
-        rate = in_client(write_rate, cluster.addresses, namespace, options.keys)
-        return rate, (wait_in_sync(cluster) - before) * 1e6 / options.keys
+class Turn(NamedTuple):
+    rate: float
+    own_us: float
+    peer_us: float
 
-    with ProcessCluster(options.nodes) as alone:
-        turn(alone, "other")  # The region holds the keys of both modes, and a larger store is slower.
-        sides = {"none": alone, **dict.fromkeys(MODES, regions["eu"])}
-        _warm_up, *rounds = [
-            {name: turn(sides[name], name) for name in sorted(sides, reverse=bool(number % 2))}
-            for number in range(1 + options.rounds)
-        ]
-    columns = "writes a second", "ratio (goal 0.85)", "sender's CPU, µs", "ratio of writes per CPU time"
-    print_header(f"Local writes of {CALLERS} callers", "regions", *columns)
+
+def compare_writes(title: str, alone: ProcessCluster, regions: ProcessRegions, keys: int, count: int) -> None:
+    def turn(namespace: str) -> Turn:
+        cluster = sides[namespace]
+        own, peer = cpu_of(cluster), cpu_of(regions["us"])
+        rate = in_client(write_rate, cluster.addresses, namespace, keys)
+        own = wait_in_sync(cluster) - own
+        peer = 0 if cluster is alone else cpu_of(regions["us"]) - peer
+        return Turn(rate, own * 1e6 / keys, peer * 1e6 / keys)
+
+    sides = {"none": alone, **dict.fromkeys(MODES, regions["eu"])}
+    _warm_up, *rounds = [
+        {name: turn(name) for name in sorted(sides, reverse=bool(number % 2))} for number in range(1 + count)
+    ]
+    costs = "writing region's CPU, µs", "ratio of writes per CPU time", "peer's CPU, µs"
+    title = f"Local writes of {CALLERS} callers, {title}"
+    print_header(title, "regions", "writes a second", "ratio (goal 0.85)", *costs)
     for name in sides:
-        rates, costs = zip(*(each[name] for each in rounds), strict=True)
-        by_rate = median(each[name][0] / each["none"][0] for each in rounds)
-        by_cost = median(each["none"][1] / each[name][1] for each in rounds)
-        print_row(name, f"{median(rates):,.0f}", f"{by_rate:.2f}", f"{median(costs):.1f}", f"{by_cost:.2f}")
+        rate, own, peer = map(median, zip(*(each[name] for each in rounds), strict=True))
+        by_rate = median(each[name].rate / each["none"].rate for each in rounds)
+        by_cost = median(each["none"].own_us / each[name].own_us for each in rounds)
+        print_row(name, f"{rate:,.0f}", f"{by_rate:.2f}", f"{own:.1f}", f"{by_cost:.2f}", f"{peer:.1f}")
+
+
+def measure_writes(regions: ProcessRegions, options: argparse.Namespace) -> None:
+    cores = sorted(os.sched_getaffinity(0))
+    with ProcessCluster(options.nodes) as alone:
+        # The region holds the keys of both modes, and a larger store is slower.
+        in_client(write_rate, alone.addresses, "other", options.keys)
+        compare_writes("with the peer on the same cores", alone, regions, options.keys, options.rounds)
+        if half := len(cores) // 2:
+            callers = [child.pid for child in active_children() if child.pid]
+            pin([*callers, *processes_of(alone, regions["eu"])], cores[:half])
+            pin([os.getpid(), *processes_of(regions["us"])], cores[half:])
+            compare_writes("with the peer on other cores", alone, regions, options.keys, options.rounds)
+            pin([os.getpid(), *callers], cores)
     print(f"\nGaps: {gaps_of(regions['eu'])}.")
 
 
