@@ -258,7 +258,7 @@ class Settings(LoadSettings, BaseSettings):
     """HOST:PORT at which other nodes reach this one; by default the same as listen. Required with seeds if
     listen means all addresses."""
     seeds: Annotated[tuple[Address, ...], NoDecode, BeforeValidator(_split_list)] = ()
-    """HOST:PORT of some members, separated by commas. One host name may resolve to many of them. The node
+    """HOST:PORT of a node on each machine, separated by commas. One host name may resolve to many. The node
     keeps trying all; its own address may be among them."""
     transport: Literal["builtin", "grpcio"] = "builtin"
     """The gRPC server. builtin is faster, bounds the memory of messages and sheds load; grpcio is the
@@ -360,8 +360,8 @@ class Settings(LoadSettings, BaseSettings):
     join_timeout_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 5.0
     """How long a starting node tries to reach a seed before it serves on its own. The time starts when the
     name of a seed can be resolved, because until then other nodes may exist. Seeds that neither respond
-    nor refuse connections are awaited without a limit. With journal = "write" or strict namespaces, a node
-    that knows no cluster waits until all seeds respond."""
+    nor refuse connections are awaited without a limit. With a data_dir or strict namespaces, a node that
+    knows no cluster waits until all seeds respond. So does one that finds no majority of the disks."""
     ordinal: Annotated[int, Field(ge=0)] | None = None
     """The pod's number in its StatefulSet. There are other replicas if it is above 0, or if the seeds resolve
     to other pods. The node then waits up to warmup_timeout_seconds longer before it serves on its own."""
