@@ -28,6 +28,8 @@ from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, plain_kind, spares
 
 FENCES_PER_REQUEST = 1_000
+MAX_COORDINATED = 2_000
+"""A node begins no invalidation while it coordinates this many tags and prefixes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +89,10 @@ class Invalidations:
         self._transport = transport
         self._peers = peers
         self._in_flight: set[asyncio.Task[int]] = set()
+        self._admitted = 0
+        """Number of tags and prefixes in the invalidations that this node is coordinating."""
+        self._admitting = asyncio.Lock()
+        self._finished = asyncio.Event()
         self._last_number = 0
         self._own: dict[int, Fence] = {}
         """Fences that were made, restored or relayed here, by number, until all nodes have them."""
@@ -151,7 +157,28 @@ class Invalidations:
     async def _invalidate(
         self, kind: FenceKind, patterns: list[str], timeout_ms: int, deadline: int
     ) -> InvalidationResult:
-        removed, give_up_at = 0, deadline - timeout_ms // 10
+        await self._admit(len(patterns), timeout_ms // 2)
+        try:
+            return await self._coordinate(kind, patterns, deadline, deadline - timeout_ms // 10)
+        finally:
+            self._admitted -= len(patterns)
+            self._finished.set()
+
+    async def _admit(self, count: int, timeout_ms: int) -> None:
+        """Waits, first come first served, until this node may coordinate more patterns."""
+        try:
+            async with asyncio.timeout(timeout_ms / 1_000), self._admitting:
+                while self._admitted >= MAX_COORDINATED:
+                    self._finished.clear()
+                    await self._finished.wait()
+        except TimeoutError:
+            raise NotReady("not invalidated: too many other invalidations are in progress") from None
+        self._admitted += count
+
+    async def _coordinate(
+        self, kind: FenceKind, patterns: list[str], deadline: int, give_up_at: int
+    ) -> InvalidationResult:
+        removed = 0
         while self._clock.now_ms() < give_up_at:
             announcement = await self._announce(kind, patterns, deadline, give_up_at)
             if announcement.closed_at <= deadline and self._clock.now_ms() < announcement.open_until:
@@ -191,6 +218,7 @@ class Invalidations:
             return self._shard.version_above(max(versions, default=0))
 
         processes, announced = self._processes(), [Fence(kind, pattern, 0) for pattern in patterns]
+        self._require_quorums(announced)  # Otherwise retries would fill the nodes with announcements.
         self.next_version(0, open_ms, announced)
         version = await highest_version(0, open_ms, announced)
         # All clocks must pass the fence before it exists. If it arrived late, it would remove later writes.
@@ -203,13 +231,7 @@ class Invalidations:
     ) -> tuple[InvalidationResult, bool]:
         """Applies the fences on all nodes. Returns False with the result if an edit may have escaped them."""
         fences, unreachable = announcement.fences, announcement.unreachable
-        covered = {guarantee for fence in fences for guarantee in self._covered(fence)}
-        # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
-        if not all(map(self._ownership.configuration.has_quorum, covered)):
-            raise NoOwnerReachable(
-                "not invalidated: no majority for some journaled or strict keys; "
-                "start the missing nodes and retry"
-            )
+        covered = self._require_quorums(fences)
         for fence in fences:
             self.record(fence)
         durable = self._wait_durable(fences, max(1, deadline - self._clock.now_ms()))
@@ -232,6 +254,18 @@ class Invalidations:
             await durable.future
             unreachable += [self._node_id] if durable.result() else []
         return InvalidationResult(removed, tuple(unreachable)), is_complete
+
+    def _require_quorums(self, fences: list[Fence]) -> set[Guarantee]:
+        """Returns the guarantees that fences of one kind may cover. Raises unless each has its quorum."""
+        distinct = fences if fences and fences[0].kind is FenceKind.PREFIX else fences[:1]
+        covered = {guarantee for fence in distinct for guarantee in self._covered(fence)}
+        # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
+        if not all(map(self._ownership.configuration.has_quorum, covered)):
+            raise NoOwnerReachable(
+                "not invalidated: no majority for some journaled or strict keys; "
+                "start the missing nodes and retry"
+            )
+        return covered
 
     def _has_reached_all(self, announcement: _Announcement) -> bool:
         """Whether all present members got the announcement."""

@@ -14,14 +14,15 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.clock import LOGICAL_BITS, Clock
+from cacheservice.errors import NotReady
 from cacheservice.node.shard.namespaces import Guarantee, Namespaces
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, Fences, plain_kind, spares
 from cacheservice.store import Entry, PartitionedStore, Store, origin_of, tags_of
 
 JOIN_MS: Final = 5_000
 """How long after a node has joined it may turn out to come from the other side of a partition."""
-MAX_ANNOUNCED: Final = 10_000
-"""Maximum number of announced fences whose patterns are kept. Further ones count as covering all keys."""
+MAX_ANNOUNCED: Final = 50_000
+"""Maximum number of announced fences that a node keeps. It refuses further ones."""
 _FENCE_VERSIONS: Final = FENCE_MS << LOGICAL_BITS
 
 
@@ -38,11 +39,16 @@ class Announcements:
         self._all_until = clock.now_ms()
 
     def add(self, fences: Sequence[Fence], version: int, within_ms: int) -> None:
-        """Expects the fences for that long. Earlier builds name none, which stands for any."""
+        """Expects the fences for that long. Earlier builds name none, which stands for any.
+
+        Raises NotReady if there is no room for them.
+        """
         until = self._clock.now_ms() + min(within_ms, FENCE_MS)
-        if not fences or self._count + len(fences) > MAX_ANNOUNCED:
+        if not fences:
             self._all_until = max(self._all_until, until)
             return
+        if self._count + len(fences) > MAX_ANNOUNCED:
+            raise NotReady(f"not invalidated: {self._count:,} other tags and prefixes are being invalidated")
         self._count += len(fences)
         for kind, pattern, _ in fences:
             self._by_pattern.setdefault(pattern, []).append((Fence(kind, pattern, version), until))

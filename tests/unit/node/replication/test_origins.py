@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from cacheservice.errors import NotReady
+from cacheservice.errors import NoOwnerReachable, NotReady
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.operations import Delete, Increment, IncrementResult, Operation, Set, Touch
 from cacheservice.node.replication.repair import Reconciliation
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.origins import MAX_ANNOUNCED
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import is_plain
@@ -188,7 +191,7 @@ async def test_edits_between_the_heal_and_the_offers(
     assert await cluster.values("n1", [KEY]) == [b"2" if starts_anew else None]
 
 
-@pytest.mark.parametrize("meanwhile", ["nothing", "invalidations", "join"])
+@pytest.mark.parametrize("meanwhile", ["nothing", "invalidations", "join", "overflow"])
 async def test_a_failed_invalidation_spares_a_later_edit(
     monkeypatch: pytest.MonkeyPatch, meanwhile: str
 ) -> None:
@@ -211,6 +214,9 @@ async def test_a_failed_invalidation_spares_a_later_edit(
         patch.setattr(failing, "_send", lambda *_: asyncio.sleep(0))
         with pytest.raises(NotReady):
             await failing.invalidate(FenceKind.TAG, "t", 1_000)
+        if meanwhile == "overflow":
+            with suppress(NotReady):
+                other.next_version(0, 100, [Fence(FenceKind.TAG, "other", 0)] * (MAX_ANNOUNCED + 1))
         await cluster.one("n1", Increment(KEY))
     await cluster.until(lambda: not failing.lacking())
     assert len(cluster.holders(KEY)) == 3
@@ -248,13 +254,44 @@ async def test_a_primary_that_has_missed_the_announcement_saves_nothing(
     assert not has_old_contents(cluster)
 
 
-@pytest.mark.parametrize("count", [0, 10_001], ids=["earlier build", "too many"])
-async def test_an_announcement_whose_patterns_are_unknown_covers_all_keys(
-    cluster: Cluster, count: int
+async def test_a_node_without_room_for_the_announcement_fails_the_invalidation(cluster: Cluster) -> None:
+    await cluster.one("n1", VALUE)
+    full, other = cluster.nodes[WINNER].invalidations, cluster.nodes[LOSER].invalidations
+    full.next_version(0, 500, [Fence(FenceKind.TAG, "other", 0)] * MAX_ANNOUNCED)
+    for each in full, other:
+        with pytest.raises(NotReady):
+            await each.invalidate(FenceKind.TAG, "t", 100)
+    assert len(cluster.holders(KEY)) == 2
+    await asyncio.sleep(2)
+    assert (await other.invalidate(FenceKind.TAG, "t", 100)).removed == 1
+
+
+async def test_invalidations_beyond_the_limit_wait_for_half_of_their_timeout(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    invalidations = cluster.nodes["n1"].invalidations
+    monkeypatch.setattr("cacheservice.node.replication.invalidations.MAX_COORDINATED", 2)
+    monkeypatch.setattr(invalidations, "_send", lambda *_: asyncio.sleep(0.2, 0))
+    calls = (invalidations.invalidate(FenceKind.TAG, f"t{each}", 1_000) for each in range(8))
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert [isinstance(each, NotReady) for each in results] == [False] * 6 + [True] * 2
+    await invalidations.invalidate(FenceKind.TAG, ["more", "than", "the", "limit"], 1_000)
+
+
+async def test_an_invalidation_without_a_quorum_announces_nothing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = cluster.nodes["n1"]
+    monkeypatch.setattr(Configuration, "has_quorum", lambda *_: False)
+    with pytest.raises(NoOwnerReachable):
+        await node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+    assert not node.shard.origins.announcements.cover(KEY, ("t",), 1, node.now_ms())
+
+
+async def test_an_announcement_of_an_earlier_build_covers_all_keys(cluster: Cluster) -> None:
     await cluster.one("n1", VALUE)
     invalidations = cluster.nodes[WINNER].invalidations
-    version = invalidations.next_version(0, 100, [Fence(FenceKind.TAG, "other", 1)] * count)
+    version = invalidations.next_version(0, 100, [])
     await cluster.one("n1", Increment(KEY))
     await invalidations.apply([Fence(FenceKind.TAG, "t", version)])
     assert WINNER not in cluster.holders(KEY)
