@@ -86,16 +86,20 @@ def test_an_operator_can_ask_for_snapshots_without_a_lost_disk(namespaces: Names
 
 
 @pytest.mark.parametrize("starters", ["n1 n2 n3", "n2 n3"])
-def test_final_snapshots_are_not_served_if_a_voter_has_served_since_and_is_lost(starters: str) -> None:
+def test_final_snapshots_are_not_served_if_a_voter_has_served_since_and_is_lost(
+    starters: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async def story(world: World) -> None:
         key = await saved_key(world, "n2", "n3")
         await stop_all(world, pause=0)
         world.start("n1")
         await call(world, "n1", Set(key, b"new"))
         lose(world, "n1")
+        caplog.clear()
         for node_id in starters.split():
             world.start(node_id)
         assert not (await call(world, "n2", Get(key))).value
+        assert "dropping any entries" in caplog.text
 
     simulate(3, story, has_disks=True)
 

@@ -642,6 +642,11 @@ def _log_change(before: Configuration, after: Configuration) -> None:
             "only journaled and strict keys can be written until all seeds respond. If a node is gone "
             "for good, run `cacheservice forget` with its id, and remove it from seeds"
         )
+    if not after.volatile.disks and (not before.term or before.volatile.disks):
+        _log.warning(
+            'dropping any entries without journal = "write" or strict consistency: a node that is missing, '
+            "or has lost its data, may have replaced them (docs/consistency.md#preconditions-of-promise-1)"
+        )
     if before.members != after.members:
         excluded = ", ".join(sorted(after.seats.keys() - after.members))
         _log.info(
