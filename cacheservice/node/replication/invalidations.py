@@ -94,6 +94,8 @@ class Invalidations:
         self._admitting = asyncio.Lock()
         self._finished = asyncio.Event()
         self._last_number = 0
+        self._due_number = 0
+        """Fences with higher numbers were made in this term, and are being sent for the first time."""
         self._own: dict[int, Fence] = {}
         """Fences that were made, restored or relayed here, by number, until all nodes have them."""
         self._received: deque[Fence] = deque(maxlen=16 * FENCES_PER_REQUEST)
@@ -103,6 +105,10 @@ class Invalidations:
 
     def record(self, fence: Fence) -> None:
         """Records a fence that was made or restored here, so that the other nodes get it, too."""
+        self._add(fence)
+        self._due_number = self._last_number
+
+    def _add(self, fence: Fence) -> None:
         self._last_number += 1
         self._own[self._last_number] = fence
         self._shard.fence(fence)
@@ -110,6 +116,7 @@ class Invalidations:
     def term_began(self, before: Configuration) -> None:
         """Passes on the recent fences if a member is gone, which may have sent its own to only some nodes."""
         current, origins = self._ownership.configuration, self._shard.origins
+        self._due_number = self._last_number
         # The handoff after a partition ends only when the losing side has offered its writes.
         is_merging = origins.is_split and current.is_moving
         origins.term_began(
@@ -233,12 +240,16 @@ class Invalidations:
         fences, unreachable = announcement.fences, announcement.unreachable
         covered = self._require_quorums(fences)
         for fence in fences:
-            self.record(fence)
+            self._add(fence)
+        last_number = self._last_number
         durable = self._wait_durable(fences, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
         others = [node_id for node_id in self._processes() if node_id not in unreachable]
         sweep = self._remove(fences)
-        remote = await asyncio.gather(*(self._send(node_id, send_timeout_ms) for node_id in others))
+        try:
+            remote = await asyncio.gather(*(self._send(node_id, send_timeout_ms) for node_id in others))
+        finally:
+            self._due_number = max(self._due_number, last_number)
         failed = [node_id for node_id, count in zip(others, remote, strict=True) if count is None]
         self._prune()
         await self._until_excluded(failed, max(give_up_at, announcement.closed_at))
@@ -356,13 +367,20 @@ class Invalidations:
         return {node_id: seats[node_id].process if node_id in seats else 0 for node_id in sorted(others)}
 
     def lacking(self) -> list[str]:
-        """Returns the nodes that may lack a fence that this node must send them."""
+        """Returns the nodes that may lack a fence that this node must send them.
+
+        Fences on their first way do not count, or no node would catch up while invalidations overlap.
+        """
         processes = self._processes() if len(self._shard.fences) else {}
         return [
             node_id
             for node_id, process in processes.items()
-            if self._acknowledged.get(node_id) != (process, self._last_number)
+            if not self._has_acknowledged(node_id, process, self._due_number)
         ]
+
+    def _has_acknowledged(self, node_id: str, process: int, number: int) -> bool:
+        known, last = self._acknowledged.get(node_id, (None, 0))
+        return known == process and last >= number
 
     async def propagate(self, timeout_ms: int) -> None:
         """Sends fences to the nodes that lack them. Must be called often."""
@@ -415,7 +433,8 @@ class Invalidations:
             self._peers.failed(failure, timeout_ms)
             self._agreement.suspect(node_id)
             return None
-        self._acknowledged[node_id] = (process, last_number)
+        if not self._has_acknowledged(node_id, process, last_number):
+            self._acknowledged[node_id] = (process, last_number)
         return removed
 
     def _prune(self) -> None:

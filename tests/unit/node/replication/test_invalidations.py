@@ -273,3 +273,19 @@ async def test_a_strict_read_succeeds_while_only_a_replica_has_the_fence() -> No
     written = await cluster.write("n1", key := key_owned_by("n1", "n2"), b"v", tags=("t",))
     await cluster.nodes["n2"].invalidations.apply([Fence(FenceKind.TAG, "t", written.version)])
     assert await cluster.values("n1", [key]) == [b"v"]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_node_catches_up_while_invalidations_overlap(cluster: Cluster, restarts: bool) -> None:
+    await cluster.exclude("n2")
+    await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    cluster.response_ms = 50
+    if restarts:
+        cluster.crash("n2")
+        cluster.add("n2")
+    async with asyncio.TaskGroup() as group, asyncio.timeout(5):
+        healing = group.create_task(cluster.heal())
+        while not healing.done():
+            group.create_task(invalidate(cluster, "n1", FenceKind.TAG, "other"))
+            await asyncio.sleep(0.03)
+    assert held(cluster) == set()
