@@ -11,7 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Any
 
 from cacheservice.clock import Clock
@@ -30,6 +30,8 @@ from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, plain
 FENCES_PER_REQUEST = 1_000
 MAX_COORDINATED = 2_000
 """A node begins no invalidation while it coordinates this many tags and prefixes."""
+BACKLOG_FENCES = MAX_COORDINATED + FENCES_PER_REQUEST
+"""A node that lacks more fences than can be in flight has a backlog, which only one task sends at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +104,8 @@ class Invalidations:
         """The latest fences from other nodes; see `term_began`."""
         self._acknowledged: dict[str, tuple[int, int]] = {}
         """By node: its `Seat.process`, and the number of the last fence in `_own` that it has."""
+        self._backlogs: dict[str, asyncio.Task[int | None]] = {}
+        """By node: the task that is sending its backlog."""
 
     def record(self, fence: Fence) -> None:
         """Records a fence that was made or restored here, so that the other nodes get it, too."""
@@ -251,7 +255,6 @@ class Invalidations:
         finally:
             self._due_number = max(self._due_number, last_number)
         failed = [node_id for node_id, count in zip(others, remote, strict=True) if count is None]
-        self._prune()
         await self._until_excluded(failed, max(give_up_at, announcement.closed_at))
         is_complete = self._clock.now_ms() < announcement.open_until and self._has_reached_all(announcement)
         removed = await sweep + sum(filter(None, remote))
@@ -414,16 +417,33 @@ class Invalidations:
 
     async def _send(self, node_id: str, timeout_ms: int) -> int | None:
         """Sends the node the fences that it lacks; returns how many entries it removed, None on failure."""
+        try:
+            async with asyncio.timeout(timeout_ms / 1_000):
+                while node_id in self._backlogs:
+                    await asyncio.wait([self._backlogs[node_id]])
+        except TimeoutError:
+            return None
         process = self._processes().get(node_id)
         if process is None:
             return None
         known, last = self._acknowledged.get(node_id, (None, 0))
-        last_number = self._last_number
         fences: Sequence[Fence]
         if known == process:
-            fences = [fence for number, fence in self._own.items() if number > last]
+            # From the end, because the backlog of another node may be long.
+            numbers = takewhile(lambda number: number > last, reversed(self._own))
+            fences = [self._own[number] for number in numbers][::-1]
         else:
             fences = list(self._shard.fences)
+        delivery = self._deliver(node_id, process, fences, self._last_number, timeout_ms)
+        if len(fences) <= BACKLOG_FENCES:
+            return await delivery
+        backlog = self._backlogs[node_id] = asyncio.create_task(delivery)
+        backlog.add_done_callback(lambda _: self._backlogs.pop(node_id))
+        return await asyncio.shield(backlog)  # It may take longer than any one caller waits.
+
+    async def _deliver(
+        self, node_id: str, process: int, fences: Sequence[Fence], last_number: int, timeout_ms: int
+    ) -> int | None:
         removed = 0
         try:
             for start in range(0, len(fences), FENCES_PER_REQUEST):

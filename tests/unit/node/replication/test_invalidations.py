@@ -289,3 +289,15 @@ async def test_a_node_catches_up_while_invalidations_overlap(cluster: Cluster, r
             group.create_task(invalidate(cluster, "n1", FenceKind.TAG, "other"))
             await asyncio.sleep(0.03)
     assert held(cluster) == set()
+
+
+async def test_concurrent_invalidations_send_a_backlog_once(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(invalidations_module, "BACKLOG_FENCES", 50)
+    for number in range(100):
+        cluster.nodes["n1"].invalidations.record(Fence(FenceKind.TAG, f"old{number}", 1))
+    cluster.response_ms = 50
+    await asyncio.gather(*(invalidate(cluster, "n1", FenceKind.TAG, tag) for tag in "abct"))
+    assert sorted(target for _, target, count in fences_sent(cluster) if count >= 100) == ["n2", "n3", "n4"]
+    assert held(cluster) == set()
