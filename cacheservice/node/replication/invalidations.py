@@ -270,7 +270,7 @@ class Invalidations:
         return InvalidationResult(removed, tuple(unreachable)), is_complete
 
     def _require_quorums(self, fences: list[Fence]) -> set[Guarantee]:
-        """Returns the guarantees that fences of one kind may cover. Raises unless each has its quorum."""
+        """Returns the guarantees that fences of one kind cover. Raises NoOwnerReachable without a quorum."""
         distinct = fences if fences and fences[0].kind is FenceKind.PREFIX else fences[:1]
         covered = {guarantee for fence in distinct for guarantee in self._covered(fence)}
         # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
@@ -372,7 +372,7 @@ class Invalidations:
     def lacking(self) -> list[str]:
         """Returns the nodes that may lack a fence that this node must send them.
 
-        Fences on their first way do not count, or no node would catch up while invalidations overlap.
+        Fences still in flight do not count, or no node would catch up while invalidations overlap.
         """
         processes = self._processes() if len(self._shard.fences) else {}
         return [
