@@ -88,8 +88,6 @@ class Node:
         self.config = config
         self.on_view: Callable[[ClusterView], None] | None = None
         """Called with each new view."""
-        self.is_restoring = False
-        """Whether a snapshot is being read. The handoff waits for its end."""
         self._on_settled = on_settled
         self._term_began = asyncio.Event()
         self._drained = asyncio.Event()
@@ -254,9 +252,14 @@ class Node:
             self.on_view(view)
         self._on_progress()
 
+    @property
+    def is_restoring(self) -> bool:
+        """Whether a snapshot is being read. The handoff waits for its end."""
+        return self.shard.fences.keeps_all or self.shard.tombstones.is_retaining
+
     def begin_restoring(self) -> None:
         """Pauses the handoff. Call it before restoring a snapshot, outside the ring."""
-        self.is_restoring = self.shard.fences.keeps_all = True
+        self.shard.fences.keeps_all = True
         self.shard.completions.restoring()
 
     def serve_restored(self, until: int) -> None:
@@ -266,7 +269,6 @@ class Node:
 
     def end_restoring(self) -> None:
         """Resumes the handoff once the whole snapshot has been restored."""
-        self.is_restoring = False
         self.shard.tombstones.release()
         self.handoff.wake()
 
