@@ -310,7 +310,7 @@ class Node:
         lost_ms = ownership.configuration.completions_lost_ms if ownership.joined else 0
         self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
         self.invalidations.term_began(before)
-        has_served = self.reconciliation.served_under.term > 0
+        has_served = ownership.served_under.term > 0
         if (diverged_at := self.reconciliation.term_began()) > SEPARATELY_FOUNDED:
             self.invalidations.repeat(diverged_at)
         if self.regions is not None:

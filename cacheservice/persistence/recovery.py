@@ -137,7 +137,7 @@ class Recovery:
         node.agreement.has_journal_gap = has_gap
         node.agreement.trusts_snapshot = allows_stale
         if node.node_id in self._saved.members:
-            node.reconciliation.served_under = self._saved
+            node.ownership.served_under = self._saved
         elif restored and not (self._saved.term or is_outdated):
             node.reconciliation.offer_all()
         limits = {Stage.GATHERING: wait_ms, Stage.LOADING: LOADING_WAIT_MS}

@@ -138,7 +138,6 @@ class Agreement:
         self._round_trip_ms = 0
         """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
         self._lifelines: dict[tuple[str, int], Lifeline] = {}
-        self._is_new = True
         self._has_retired = False
         self._pings: dict[str, asyncio.Task[Status | None]] = {}
         self._tasks: set[asyncio.Task[object]] = set()
@@ -264,7 +263,7 @@ class Agreement:
             self.has_journal_gap,
             self._replication.progress(),
             trusts_snapshot=self.trusts_snapshot,
-            is_new=self._is_new,
+            is_new=not self._ownership.served_under.joined(self._node_id, self.process),
             guarantees_digest=self._guarantees_digest,
             completions_lost_ms=self._shard.completions.lost_ms(self._clock.now_ms()),
         )
@@ -304,7 +303,6 @@ class Agreement:
         self.has_quorum = True
         self._shard.term_began(configuration.term, configuration.first_version)
         self.terms += 1
-        self._is_new &= not joined
         ownership.adopt(configuration, joined)
         self.on_vote()
         if joined and configuration.has_all_quorums:
@@ -313,6 +311,8 @@ class Agreement:
         self._renew_lease(_INFINITE_MS if len(configuration.members) == 1 else self._promised_at)
         _log_change(before, configuration)
         self._replication.term_began(before, is_unbroken=is_unbroken)
+        if joined:
+            ownership.served_under = configuration
         self._notify()
         self.reconsider()
 

@@ -146,6 +146,8 @@ class Ownership:
         self.first_version = 0
         self.joined = 0
         """The term since which this node has been a member; 0 if it is none."""
+        self.served_under = Configuration()
+        """The last configuration with this node as a member. It advances after `Replication.term_began`."""
         self.lease_until = 0
         """The `Clock.now_ms` until which this node may serve without a heartbeat; 0 between terms."""
         self.stale_below = 0

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
-from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED, Configuration
+from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -98,8 +98,6 @@ class Reconciliation:
         ownership: Ownership,
         replicator: Replicator,
     ) -> None:
-        self.served_under = Configuration()
-        """The last configuration under which this node's entries were written."""
         self._node_id = node_id
         self._shard = shard
         self._clock = clock
@@ -117,7 +115,7 @@ class Reconciliation:
     @property
     def has_gap(self) -> bool:
         """Whether this node has forgotten a write or an invalidation that it made without a majority."""
-        placed = self.served_under.placements.get(Guarantee.VOLATILE)
+        placed = self._ownership.served_under.placements.get(Guarantee.VOLATILE)
         lost_fence = (
             placed is not None and placed.is_minority and self._shard.fences.forgotten > placed.forks[-1]
         )
@@ -129,13 +127,12 @@ class Reconciliation:
 
     def term_began(self) -> int:
         """Returns the version from which the new term lacks this node's writes; 0 if it has them all."""
-        current, own = self._ownership.configuration, self.served_under.placements
+        current, own = self._ownership.configuration, self._ownership.served_under.placements
         if not self._ownership.joined:
             return 0
         points = (own[each].diverged_at(current.placements[each]) for each in own.keys() & current.placements)
         since = min(filter(None, points), default=0)
         self._diverged_at = min(filter(None, (self._diverged_at, since)), default=0)
-        self.served_under = current
         if not (self._diverged_at or self._ownership.is_minority):
             self._replicator.forked.clear()
         return since
@@ -146,7 +143,7 @@ class Reconciliation:
         if since := self._diverged_at:
             await self._offer_keys(forked)
             # The list of keys may be incomplete. Volatile entries are dropped then, but journaled ones stay.
-            if since == SEPARATELY_FOUNDED or Guarantee.DURABLE in self.served_under.placements:
+            if since == SEPARATELY_FOUNDED or Guarantee.DURABLE in self._ownership.served_under.placements:
                 if is_restoring:
                     return
                 await self._offer(self._recent_deletions(since))
