@@ -117,7 +117,13 @@ class Node:
         )
 
         transfer = Transfer(
-            shard, transport, clock, config.handoff_bytes_per_second, agreement, replicator.hints.add
+            shard,
+            transport,
+            clock,
+            config.handoff_bytes_per_second,
+            agreement,
+            replicator.in_flight,
+            replicator.hints.add,
         )
         self.handoff = Handoff(
             node_id, shard, ownership, transfer, self._is_handoff_paused, self._on_progress

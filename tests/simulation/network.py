@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context, copy_context
+from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -106,6 +107,28 @@ class Network:
                 destination, response, maybe_executed=response != "refused", is_refused=response == "refused"
             )
         return response.result()
+
+
+class Lane:
+    """Restores the order of the requests on one connection. A lost request holds back all later ones."""
+
+    def __init__(self) -> None:
+        self.numbers = count()
+        self.is_broken = False
+        """Whether the sender has given up the connection. Its requests may still arrive."""
+        self._next = 0
+        self._waiting: dict[int, asyncio.Future[None]] = {}
+
+    async def take_turn(self, number: int, timeout_ms: int) -> None:
+        """Waits until all earlier requests have arrived. Raises PeerUnreachable if one does not."""
+        if number > self._next:
+            turn = self._waiting[number] = asyncio.get_running_loop().create_future()
+            await asyncio.wait([turn], timeout=timeout_ms / 1_000)
+            if not turn.done():
+                raise PeerUnreachable("the receiver", "lacks an earlier request", maybe_executed=True)
+        self._next += 1
+        if self._next in self._waiting:
+            self._waiting.pop(self._next).set_result(None)
 
 
 class Deadline:

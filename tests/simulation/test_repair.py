@@ -79,7 +79,7 @@ def test_a_new_owner_is_compared_again_when_the_primary_dies(monkeypatch: pytest
         hand_over = primary.hand_over
 
         async def arrive_late(*arguments: Any, **options: Any) -> None:
-            await call(world, "n2", Set(key, b"new", ttl_ms=50))
+            primary.spawn(primary.serve(Set(key, b"new", ttl_ms=50), 1_000))
             await asyncio.sleep(0.1)
             await hand_over(*arguments, **options)
             world.crash("n2")

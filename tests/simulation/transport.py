@@ -72,6 +72,10 @@ class DirectTransport:
 
         return await self._call(node_id, timeout_ms, write)
 
+    def lane(self, node_id: str, changes: Sequence[Change]) -> object:
+        """Promises no order."""
+        return object()
+
     async def replicate(
         self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
     ) -> list[int]:

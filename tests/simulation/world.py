@@ -34,7 +34,7 @@ from cacheservice.node.cluster.joining import evidence_to_enter
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Operation, Result, Write
+from cacheservice.node.operations import Change, Operation, Result, Write
 from cacheservice.node.outbox.messages import RegionsConfig, RegionTransport
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
@@ -45,7 +45,7 @@ from cacheservice.ring import Ring
 from cacheservice.store import Store
 from cacheservice.store.record import fields_of
 from tests.simulation.disks import Disks
-from tests.simulation.network import Network
+from tests.simulation.network import Lane, Network
 from tests.simulation.transport import DirectTransport
 from tests.simulation.virtual_time import PROCESS, LoopClock, Process
 
@@ -148,6 +148,7 @@ class SimNode(DirectTransport):
         self.node.agreement.on_vote = self._feed_lifelines
         self.node.agreement.missing_seeds = self._missing_seeds
         self.addresses: dict[str, str] = {}
+        self._lanes: dict[tuple[str, int, bool], Lane] = {}
         self.is_open = False
         """Whether it serves clients."""
         self.tasks: set[asyncio.Task[Any]] = set()
@@ -173,6 +174,32 @@ class SimNode(DirectTransport):
         self, node_id: str, operations: Sequence[Operation], **options: Any
     ) -> asyncio.Task[list[Result]]:
         return self.spawn(super().forward(node_id, list(map(copy_of, operations)), **options))
+
+    def lane(self, node_id: str, changes: Sequence[Change]) -> Lane:
+        """One request in seven takes a second connection, as large ones do in production."""
+        name = node_id, self.node.ownership.term, changes[0].version % 7 == 0
+        if name not in self._lanes or self._lanes[name].is_broken:
+            self._lanes[name] = Lane()
+        return self._lanes[name]
+
+    def replicate(
+        self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
+    ) -> Coroutine[Any, Any, list[int]]:
+        lane = self.lane(node_id, changes)
+        number = next(lane.numbers)
+
+        async def work(node: Node) -> list[int]:
+            await lane.take_turn(number, timeout_ms)
+            return await resolve(node.replica.apply_replicated(changes, self.node_id, term, timeout_ms))
+
+        async def send() -> list[int]:
+            try:
+                return await self._call(node_id, timeout_ms, work)
+            except PeerUnreachable:
+                lane.is_broken = True
+                raise
+
+        return send()
 
     async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
         epoch = self.node.ring_epoch()

@@ -76,6 +76,13 @@ class Transport(Protocol):
         """
         ...
 
+    def lane(self, node_id: str, changes: Sequence[Change]) -> object:
+        """Returns a hashable name for the way on which `replicate` would now send the changes.
+
+        The node never executes a request after a later one of the same lane and term.
+        """
+        ...
+
     async def held(
         self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
     ) -> list[int]:

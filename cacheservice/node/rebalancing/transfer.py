@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -35,10 +36,12 @@ class Transfer:
         clock: Clock,
         bytes_per_second: int,
         agreement: Agreement,
+        in_flight: InFlight,
         add_hint: Callable[[str], None],
     ) -> None:
         self._agreement = agreement
         self._add_hint = add_hint
+        self._in_flight = in_flight
         self.accepted = 0
         """Number of entries and tombstones that other nodes have accepted."""
         self._shard = shard
@@ -47,10 +50,11 @@ class Transfer:
         self._bytes_per_ms = bytes_per_second / 1_000
         self._free_at = 0.0
 
-    async def send(self, node_id: str, changes: Sequence[Change], term: int, *, if_room: bool) -> list[str]:
+    async def send(self, node_id: str, changes: Iterable[Change], term: int, *, if_room: bool) -> list[str]:
         """Sends the node entries that were read in `term`, and returns the keys that it did not accept.
 
-        With `if_room`, it accepts only entries that evict nothing.
+        With `if_room`, it accepts only entries that evict nothing. Each batch is sent as soon as it has been
+        taken from `changes`.
         """
         outgoing = batches(changes)
         refused: list[str] = []
@@ -97,39 +101,49 @@ class Transfer:
         if_room: bool,
     ) -> None:
         for planned, size in outgoing:
-            await self._pace(size)
-            batch = self._without_groups(planned)
+            batch = self._without_groups(self._unchanged(planned))
             if not batch:
                 continue
-            keys, held = [change.key for change in batch], [change.version for change in batch]
-            try:
-                held = await self._transport.hand_over(
-                    node_id,
-                    batch,
-                    term=term,
-                    if_room=if_room,
-                    sender_entries=len(self._shard.store),
-                    timeout_ms=timeout_for_size_ms(TIMEOUT_MS, size),
-                )
-            except PeerUnreachable as failure:
-                if failure.maybe_executed:
-                    self._agreement.end_term(term, node_id)
-                    held = [-1] * len(keys)
-                raise
-            finally:
-                # A later write may have overtaken an entry, and expired on the node before the entry arrived.
-                for change, theirs, ours in zip(batch, held, self._shard.versions(keys), strict=True):
-                    is_replaced = theirs == change.version != ours and change.kind != ABSENCE
-                    if (
-                        theirs < 0
-                        or is_replaced
-                        or (change.lease and self._shard.leases.has_ended(change.key, change.lease))
-                    ):
-                        self._add_hint(change.key)
+            held = await self._hand_over(node_id, batch, size, term, if_room=if_room)
             _check_durable(node_id, held)
             self.accepted += len(held) - held.count(0)
             if 0 in held:
-                refused += [key for key, version in zip(keys, held, strict=True) if not version]
+                refused += [change.key for change, version in zip(batch, held, strict=True) if not version]
+            await self._pace(size)
+
+    async def _hand_over(
+        self, node_id: str, batch: list[Change], size: int, term: int, *, if_room: bool
+    ) -> list[int]:
+        delivery = Delivery()
+        self._in_flight.add(delivery, node_id, object(), batch)  # Each batch has a lane of its own.
+        try:
+            held = await self._transport.hand_over(
+                node_id,
+                batch,
+                term=term,
+                if_room=if_room,
+                sender_entries=len(self._shard.store),
+                timeout_ms=timeout_for_size_ms(TIMEOUT_MS, size),
+            )
+        except PeerUnreachable as failure:
+            if failure.maybe_executed and term == self._in_flight.term:
+                self._agreement.end_term(term, node_id)
+            else:
+                self._in_flight.release(delivery)
+            raise
+        finally:
+            self._in_flight.close(delivery)
+        self._in_flight.release(delivery)
+        return held
+
+    def _unchanged(self, changes: list[Change]) -> list[Change]:
+        """Leaves out the entries that were replaced after they were read. Those writes went to all owners."""
+        versions = self._shard.versions([change.key for change in changes])
+        return [
+            change
+            for change, version in zip(changes, versions, strict=True)
+            if change.version == version or change.kind == ABSENCE
+        ]
 
     def _without_groups(self, changes: list[Change]) -> list[Change]:
         """Leaves the keys of unconfirmed transactions to hints, which are sent with their whole groups."""
@@ -142,7 +156,7 @@ class Transfer:
         return [change for change in changes if change.key not in unconfirmed]
 
     async def _pace(self, size: int) -> None:
-        """Waits until `size` more bytes may be sent."""
+        """Counts `size` bytes as sent, and waits until the rate has covered all earlier ones."""
         now = self._clock.now_ms()
         begins = max(float(now), self._free_at)
         self._free_at = begins + size / self._bytes_per_ms

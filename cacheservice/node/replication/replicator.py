@@ -15,6 +15,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewReplicas, format_key
 from cacheservice.latency import CALL_WAITS, REPLICAS
 from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -54,6 +55,10 @@ class _Write:
         self.groups: _Groups | None = None
         self.must_restart = False
         """Whether a replica needs the present state of a key that may only travel with its group."""
+        self.delivery: Delivery | None = None
+        """None while the write sends no requests."""
+        self.may_overtake = True
+        """False once all earlier values of the keys have arrived; see cluster/in_flight.py."""
         self.size = bytes_in(changes)
         self.began = began
         self.late_at = late_at
@@ -88,6 +93,7 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = Hints(MAX_FORKED_BYTES)
         """Keys that this node has written without a majority, as their primary or as a replica."""
+        self.in_flight = InFlight()
         self._bytes_in_flight = 0
         self._shard = shard
         self._clock = clock
@@ -98,8 +104,6 @@ class Replicator:
         self._writes: dict[_Write, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0
-        self._latest_confirmed = 0
-        """When the latest write began that a replica has responded to."""
 
     @property
     def writes_in_flight(self) -> int:
@@ -139,7 +143,9 @@ class Replicator:
         self._shard.unconfirmed.term_began(self._primary_to_follow)
         for key in self._shard.unconfirmed.by_key:
             self.hints.add(key)
+        self.in_flight.term_began(self._ownership.term)
         for write in list(self._writes):
+            write.may_overtake = False
             self._restart(write, is_unbroken)
 
     def _primary_to_follow(self, key: str) -> str | None:
@@ -150,6 +156,7 @@ class Replicator:
         return primary if is_in_line else None
 
     def _restart(self, write: _Write, is_unbroken: bool) -> None:
+        self._end_delivery(write)
         changes = list(write.original)
         for row, change in enumerate(changes):
             if is_unbroken and self._ownership.is_primary(change.key):
@@ -165,6 +172,7 @@ class Replicator:
         self._start(write)
 
     def _start(self, write: _Write) -> None:
+        delivery = write.delivery = Delivery()
         by_node: dict[str, list[int]] = {}
         grouped: dict[str, list[int]] = {}
         unconfirmed = self._shard.unconfirmed.by_key
@@ -185,6 +193,8 @@ class Replicator:
             for group, rows in groups.items():
                 schedule.add_group(rows, self._ownership.holders(group.keys[0]))
             by_node, write.groups = schedule.rounds[0], _Groups(groups, schedule.rounds[1:])
+            for node_id, key in _keys_in(write, schedule.rounds[1:]):
+                self.in_flight.plan(delivery, node_id, key)
         self._send_round(write, by_node)
 
     def _complete_groups(self, write: _Write, rows_by_key: dict[str, list[int]]) -> dict[Group, list[int]]:
@@ -218,17 +228,44 @@ class Replicator:
             self._end_round(write)
 
     def _end_round(self, write: _Write) -> None:
-        groups = write.groups
+        groups, delivery = write.groups, write.delivery
+        assert delivery is not None
         if groups is not None:
             self._resolve_groups(write, groups)
         if groups is not None and groups.rounds:
-            planned = groups.rounds.pop(0).items()
+            keys, planned = _keys_in(write, groups.rounds[:1]), groups.rounds.pop(0).items()
             left = {node: [row for row in rows if isinstance(write.acks[row], int)] for node, rows in planned}
             self._send_round(write, {node: rows for node, rows in left.items() if rows})
+            for node_id, key in keys:
+                self.in_flight.unplan(delivery, node_id, key)
+        elif write.may_overtake and delivery.overtaken:
+            overtaken = list(delivery.overtaken)
+            self._end_delivery(write)
+            self._confirm_after(write, overtaken)
         elif write.must_restart:
             self._restart(write, True)
         else:
             self._finish(write)
+
+    def _confirm_after(self, write: _Write, overtaken: list[Delivery]) -> None:
+        """Has the replicas confirm the keys again, once the overtaken values have arrived."""
+        if not write.may_overtake or write not in self._writes:
+            return  # A new term has begun, or the write has failed.
+        while overtaken and not overtaken[-1].outstanding:
+            overtaken.pop()
+        if overtaken:
+            overtaken[-1].on_arrival.append(partial(self._confirm_after, write, overtaken))
+        else:
+            write.may_overtake = False
+            self._restart(write, True)
+
+    def _end_delivery(self, write: _Write) -> None:
+        delivery, write.delivery = write.delivery, None
+        if delivery is not None:
+            if write.groups is not None:
+                for node_id, key in _keys_in(write, write.groups.rounds):
+                    self.in_flight.unplan(delivery, node_id, key)
+            self.in_flight.close(delivery)
 
     def _resolve_groups(self, write: _Write, groups: _Groups) -> None:
         """Fails the groups of which a row has failed. After the last round, the others are confirmed."""
@@ -241,17 +278,20 @@ class Replicator:
                 self._shard.unconfirmed.confirm(group)
 
     def _send(self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]) -> None:
-        term = self._ownership.term
+        term, delivery = self._ownership.term, write.delivery
+        assert delivery is not None
+        self.in_flight.add(delivery, node_id, self._transport.lane(node_id, changes), changes)
         timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self._bytes_in_flight)
         sent = self._transport.replicate(node_id, changes, term=term, timeout_ms=timeout_ms)
         request = write.requests[node_id] = (
             sent if isinstance(sent, asyncio.Future) else asyncio.create_task(sent)
         )
-        request.add_done_callback(partial(self._on_response, write, node_id, term, rows, changes))
+        request.add_done_callback(partial(self._on_response, write, delivery, node_id, term, rows, changes))
 
     def _on_response(
         self,
         write: _Write,
+        delivery: Delivery,
         node_id: str,
         term: int,
         rows: list[int],
@@ -265,29 +305,20 @@ class Replicator:
         if len(versions) != len(rows):
             self._agreement.end_term(term, node_id)
             return
-        if write.began < self._latest_confirmed:
-            # A later write may have overtaken this one, and expired on the replica before it arrived.
-            for change in changes:
-                if change.size and not self._shard.knows(change.key):
-                    self.hints.add(change.key)
-        self._latest_confirmed = max(self._latest_confirmed, write.began)
+        self.in_flight.release(delivery)
         if write.requests.get(node_id) is not response:
             return
         del write.requests[node_id]
         again: list[int] = []
         for position, row in enumerate(rows):
             change, version, count = changes[position], versions[position], write.acks[row]
-            has_ended = change.lease is not None and self._shard.leases.has_ended(change.key, change.lease)
-            if has_ended:
-                again.append(row)
             if version >= change.version:
-                if isinstance(count, int) and not has_ended:
+                if isinstance(count, int):
                     write.acks[row] = count + 1
             elif version == NOT_DURABLE:
                 self._fail(write, row, NotOnDisk(f"written, but not to the disk of {node_id}"))
             elif change.patch is not None or change.kind == CHECK:
-                if not has_ended:
-                    again.append(row)
+                again.append(row)
             elif self._ownership.is_strict(change.key):
                 self._refused_strict(write, row, node_id)
             else:
@@ -322,6 +353,7 @@ class Replicator:
 
     def _finish(self, write: _Write) -> None:
         del self._writes[write]
+        self._end_delivery(write)
         self._bytes_in_flight -= write.size
         write.requests = {}
         if self._ownership.is_minority:
@@ -351,10 +383,17 @@ class Replicator:
                 for node_id in write.requests:
                     self._agreement.suspect(node_id)
             if write.deadline <= now:
-                error = NotReady(f"{', '.join(write.requests)} did not confirm the operation in time")
+                late = ", ".join(write.requests) or "a replica"
+                error = NotReady(f"{late} did not confirm the operation in time")
                 for row in range(len(write.changes)):
                     self._fail(write, row, error)
                 self._finish(write)
             else:
                 due = write.late_at if write.late_at > now else now + self._timeout_ms
                 self._check_at(max(now + MIN_CHECK_MS, min(due, write.deadline)), now)
+
+
+def _keys_in(write: _Write, rounds: list[dict[str, list[int]]]) -> list[tuple[str, str]]:
+    """Returns the receiving node and the key of each row."""
+    messages = [message for by_node in rounds for message in by_node.items()]
+    return [(node_id, write.changes[row].key) for node_id, rows in messages for row in rows]

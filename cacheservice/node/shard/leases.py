@@ -234,10 +234,6 @@ class Leases:
             return LeaseState(version)
         return LeaseState(version, (held.token, *held.earlier), max(0, held.until - self._clock.now_ms()))
 
-    def has_ended(self, key: str, sent: LeaseState | None) -> bool:
-        """Whether a lease that was sent to a replica has ended since. Its end may have arrived first."""
-        return sent is not None and len(sent.tokens) > 0 and not self.is_held_with(key, sent.tokens[0])
-
     def follow(self, key: str, state: LeaseState | None, version: int) -> None:
         """Copies a key's load lease from its primary. `version` is the key's version after the change."""
         held = self._held.get(key)

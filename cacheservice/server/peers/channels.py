@@ -42,6 +42,11 @@ class PeerStream:
         self.submit = self._requests.submit
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def call_id(self) -> object:
+        """See `RequestBatcher.call_id`."""
+        return self._requests.call_id
+
     def _start(self) -> None:
         # The stream outlives the call that opens it, so its logs must not inherit that call's trace.
         self._task = asyncio.create_task(self._run(), context=Context())

@@ -181,6 +181,8 @@ class RequestBatcher:
         self._silent_since = inf
         """Since when messages have been in flight without any response."""
         self.is_running = False
+        self.call_id = object()
+        """Identifies the call that will carry new requests. On it, requests of one kind keep their order."""
         self._connect = connect
         self._refuses_until = 0.0
         """Until this time, requests fail immediately because the last attempt to connect failed."""
@@ -402,6 +404,7 @@ class RequestBatcher:
         a graceful shutdown, in which a node responds to every request that it has read.
         """
         self._call = self._compressor = None
+        self.call_id = object()
         self._is_refused = is_refused
         self._silent_since = inf
         requests = self.outstanding
@@ -457,9 +460,7 @@ class ReplicateRequests:
         Its future returns the version that the node then holds for each change, or 0 for a rejected one. It
         raises PeerUnreachable if the node does not respond.
         """
-        size = 0
-        for change in changes:
-            size += change.size + len(change.completions)
+        size = replicated_bytes(changes)
         request, failed = partial(self._request, node_id, term), partial(_failed, node_id)
         return PeerRequest(
             f"replicate {term}", list(changes), size, timeout_ms, request, _versions, failed, True
@@ -472,6 +473,13 @@ class ReplicateRequests:
         self._headers.fill(replicate.header, node_id)
         replication.fill(replicate.copies, rows, self._clock.now_ms())
         return request
+
+
+def replicated_bytes(changes: Sequence[Change]) -> int:
+    size = 0
+    for change in changes:
+        size += change.size + len(change.completions)
+    return size
 
 
 def _versions(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]:

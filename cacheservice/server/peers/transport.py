@@ -32,6 +32,7 @@ from cacheservice.server.peers.requests import (
     PeerRequest,
     ReplicateRequests,
     StreamEnded,
+    replicated_bytes,
     unreachable,
 )
 from cacheservice.v1 import cache_pb2, peer_pb2
@@ -154,6 +155,13 @@ class GrpcTransport:
         if self._awaits_disk is not None:
             self._separate_durable(request, [change.key for change in changes])
         return self._send(node_id, REPLICATION, request)
+
+    def lane(self, node_id: str, changes: Sequence[Change]) -> object:
+        address, awaits_disk = self._addresses.get(node_id), self._awaits_disk
+        if address is None:
+            return None
+        stream = self._channels.streams[address, node_id, _stream_for(REPLICATION, replicated_bytes(changes))]
+        return stream.call_id, awaits_disk is not None and any(awaits_disk(each.key) for each in changes)
 
     async def held(
         self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
@@ -327,7 +335,7 @@ class GrpcTransport:
         if address is None:
             request.fail(StreamEnded(_NO_ADDRESS, was_sent=False))
             return request.future
-        return self._channels.streams[address, node_id, _stream_for(purpose, request)].submit(request)
+        return self._channels.streams[address, node_id, _stream_for(purpose, request.size)].submit(request)
 
     async def _call_or_unreachable(
         self, node_id: str, request: PeerRequest, purpose: str = HANDOFF
@@ -345,14 +353,14 @@ class GrpcTransport:
             raise PeerUnreachable(node_id, _NO_ADDRESS, maybe_executed=False)
         try:
             with WaitingFor(OWNERS if purpose == FORWARDS else REPLICAS):
-                stream = self._channels.streams[address, node_id, _stream_for(purpose, request)]
+                stream = self._channels.streams[address, node_id, _stream_for(purpose, request.size)]
                 return await stream.submit(request)
         except (StreamEnded, TimeoutError, CacheServiceError) as error:
             raise unreachable(node_id, error, was_sent=request.was_sent) from None
 
 
-def _stream_for(purpose: str, request: PeerRequest) -> str:
-    return purpose if request.size < LARGE_BYTES else f"large {purpose}"
+def _stream_for(purpose: str, size: int) -> str:
+    return purpose if size < LARGE_BYTES else f"large {purpose}"
 
 
 def _held_rows(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]:

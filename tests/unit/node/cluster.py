@@ -13,7 +13,7 @@ from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Get, GetOutcome, GetResult, Operation, Result, Set, SetResult
+from cacheservice.node.operations import Change, Get, GetOutcome, GetResult, Operation, Result, Set, SetResult
 from cacheservice.node.outbox.messages import RegionTransport
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -57,6 +57,8 @@ class Cluster:
         self.mute: set[str] = set()
         """Nodes whose responses are lost."""
         self.response_ms = 0
+        self.delays_ms: dict[str, int] = {}
+        """By `Request.name`, how long the next such request travels. Later ones overtake it."""
         self.region_transport: RegionTransport | None = None
         self.requests: list[Request] = []
         self.reported: list[str] = []
@@ -194,12 +196,19 @@ class _Transport(DirectTransport):
     def __init__(self, cluster: Cluster, node_id: str) -> None:
         self.node_id = node_id
         self._cluster = cluster
+        self._travel_ms = 0
+
+    def lane(self, node_id: str, changes: Sequence[Change]) -> object:
+        return object() if "replicate" in self._cluster.delays_ms else None
 
     def _record(self, request: str, node_id: str, items: Sequence[object]) -> None:
         self._cluster.requests.append(Request(request, self.node_id, node_id, items))
+        self._travel_ms = self._cluster.delays_ms.pop(request, 0)
 
     async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]]) -> T:
-        cluster = self._cluster
+        cluster, travel_ms, self._travel_ms = self._cluster, self._travel_ms, 0
+        if travel_ms:
+            return await self._call_late(node_id, timeout_ms, work, travel_ms)
         if not cluster.links(self.node_id, node_id):
             raise PeerUnreachable(
                 node_id, "down", maybe_executed=False, is_refused=node_id not in cluster.nodes
@@ -213,6 +222,22 @@ class _Transport(DirectTransport):
         if delay_ms == timeout_ms:
             raise PeerUnreachable(node_id, "no response in time", maybe_executed=True)
         return response
+
+    async def _call_late(
+        self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]], travel_ms: int
+    ) -> T:
+        """The request arrives even if its sender has given up or crashed."""
+
+        async def arrive() -> T:
+            await asyncio.sleep(travel_ms / 1_000)
+            return await work(self._cluster.nodes[node_id])
+
+        arrival = asyncio.create_task(arrive())
+        arrival.add_done_callback(lambda task: task.cancelled() or task.exception())
+        await asyncio.wait([arrival], timeout=timeout_ms / 1_000)
+        if not arrival.done() or isinstance(arrival.exception(), NotReady):
+            raise PeerUnreachable(node_id, "no response in time", maybe_executed=True)
+        return arrival.result()
 
 
 def keys_owned_by(*owners: str, ring: Ring = RING, prefix: str = "") -> list[str]:

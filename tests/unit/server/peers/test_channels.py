@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from cacheservice.clock import SystemClock
+from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers import requests
@@ -107,6 +108,22 @@ async def test_what_a_peer_that_leaves_is_at_work_on_is_waited_for(
         peer.may_answer.set()
         assert await asking == ["done"]
         await peer.has_ended.wait()
+
+
+async def test_requests_that_may_overtake_each_other_have_different_lanes(stack: AsyncExitStack) -> None:
+    channels = PeerChannels(1 << 24)
+    stack.push_async_callback(channels.close)
+    transport = GrpcTransport("c", "n1", channels, SystemClock(), Bounds(1 << 20, 2), "cart".__eq__)
+    transport.set_addresses({"n2": "127.0.0.1:1"})
+    small, other, large, durable = (
+        [Change.of(key, Entry(bytes(size), 1, 0))]
+        for key, size in (("a", 1), ("b", 1), ("a", LARGE_BYTES), ("cart", 1))
+    )
+    lane = transport.lane("n2", small)
+    assert [transport.lane("n2", each) == lane for each in (other, large, durable)] == [True, False, False]
+    with pytest.raises(PeerUnreachable):
+        await transport.replicate("n2", small, term=1, timeout_ms=60_000)
+    assert transport.lane("n2", small) != lane
 
 
 class Silent(PeerServiceServicer):

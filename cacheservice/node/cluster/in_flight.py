@@ -1,0 +1,98 @@
+"""Tracks the values that are on their way to replicas, to find those that a write may overtake.
+
+A replica orders changes by version, but only while it holds the later one. If that has expired, was evicted
+or was refused, an overtaken value is stored, and would be served after a failover. So a write that may have
+overtaken a value of its key waits until that value has arrived, and has the replicas confirm the key again.
+A load lease counts as a value.
+
+Requests on one lane (`Transport.lane`) do not overtake each other, so most writes wait for nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from cacheservice.node.operations import Change
+
+
+class Delivery:
+    """The requests of one write, or of one batch of a handoff."""
+
+    def __init__(self) -> None:
+        self.outstanding = 1
+        """Number of requests without a response, plus one while more may be sent."""
+        self.overtaken: dict[Delivery, None] = {}
+        """Earlier deliveries whose values may arrive after these requests."""
+        self.on_arrival: list[Callable[[], None]] = []
+        """Scheduled when nothing is outstanding any more."""
+        self.sent: list[tuple[str, object, list[str]]] = []
+        """The node, lane and keys of each request."""
+
+
+class InFlight:
+    """The deliveries of one term. A request that has failed may still arrive, so it stays in flight."""
+
+    def __init__(self) -> None:
+        self.term = 0
+        self._latest: dict[str, dict[object, dict[str, Delivery]]] = {}
+        """By node, lane and key: the latest delivery of a value."""
+        self._planned: dict[tuple[str, str], list[Delivery]] = {}
+        """By node and key: the deliveries that have read a value, and will send it in a later round."""
+
+    def plan(self, delivery: Delivery, node_id: str, key: str) -> None:
+        """Records a value that will be sent later. Call `unplan` once it is sent or given up."""
+        self._planned.setdefault((node_id, key), []).append(delivery)
+
+    def unplan(self, delivery: Delivery, node_id: str, key: str) -> None:
+        deliveries = self._planned[node_id, key]
+        deliveries.remove(delivery)
+        if not deliveries:
+            del self._planned[node_id, key]
+
+    def add(self, delivery: Delivery, node_id: str, lane: object, changes: Sequence[Change]) -> None:
+        """Records a request, and the deliveries that it may overtake. Call `release` on its response."""
+        lanes = self._latest.setdefault(node_id, {})
+        for other, by_key in lanes.items():
+            if other != lane:
+                for change in changes:
+                    if by_key.get(change.key, delivery) is not delivery:
+                        delivery.overtaken[by_key[change.key]] = None
+        if self._planned:
+            for change in changes:
+                for earlier in self._planned.get((node_id, change.key), []):
+                    if earlier is delivery:
+                        break
+                    delivery.overtaken[earlier] = None
+        delivery.outstanding += 1
+        if keys := [change.key for change in changes if change.size or change.lease is not None]:
+            delivery.sent.append((node_id, lane, keys))
+            by_key = lanes.setdefault(lane, {})
+            for key in keys:
+                by_key[key] = delivery
+
+    def close(self, delivery: Delivery) -> None:
+        """Records that the delivery sends no more requests."""
+        self.release(delivery)
+
+    def release(self, delivery: Delivery) -> None:
+        """Records that one of the delivery's requests has arrived, or never will."""
+        delivery.outstanding -= 1
+        if delivery.outstanding:
+            return
+        for node_id, lane, keys in delivery.sent:
+            lanes = self._latest.get(node_id, {})
+            by_key = lanes.get(lane, {})
+            for key in keys:
+                if by_key.get(key) is delivery:
+                    del by_key[key]
+            if not by_key:
+                lanes.pop(lane, None)
+        # Otherwise the deliveries of a hot key would form an endless chain.
+        delivery.overtaken = {}
+        for callback in delivery.on_arrival:
+            asyncio.get_running_loop().call_soon(callback)
+
+    def term_began(self, term: int) -> None:
+        """Forgets all requests, because replicas refuse those of earlier terms."""
+        self.term, self._latest = term, {}
