@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -22,6 +23,7 @@ from cacheservice.client.batching.batch import (
     LookupBatch,
     NonIdempotentBatch,
     OperationBatch,
+    UpkeepBatch,
 )
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.router import Router
@@ -69,7 +71,7 @@ from cacheservice.client.values.results import (
 )
 from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable, format_key
 from cacheservice.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import cache_pb2 as pb
@@ -92,6 +94,8 @@ _OPTIONS = (
     "_has_telemetry",
 )
 
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -545,11 +549,26 @@ class Client(Commands[Value]):
         Concurrent `get_or_load` calls for the key wait for it. If another caller writes or invalidates the
         key at the same time, the key is removed from the cache instead, because the order of the two writes
         is unknown. Raises the writer's exceptions. If the old value cannot be removed from the cache, raises
-        that error without calling the writer.
+        that error without calling the writer. If cancelled after that, removes the key before later writes.
         """
         with self._telemetry.parent_span("write_through"):
             options = load_options(ttl, stale, stale_if_error, 0, tags)
-            await self._loading().write(checked_key(key), value, writer, options, self.delete)
+            await self._loading().write(checked_key(key), value, writer, options, self)
+
+    def _delete_ahead(self, key: str) -> asyncio.Task[None]:
+        """Deletes the key of a cancelled write-through in the background. Later writes wait for that."""
+
+        async def delete() -> None:
+            try:
+                with self._writing((key,)):
+                    await self._execute(UpkeepBatch, key, pb.KeyOperation(delete=pb.DeleteRequest(key=key)))
+            except CacheServiceError as error:
+                _log.warning("could not remove %s after a cancelled write: %s", format_key(key), error)
+
+        deletion = self._spawn(delete())
+        if not self._is_closed:
+            self._router().add_cleanup(deletion)
+        return deletion
 
     def write_behind(
         self,
@@ -649,7 +668,7 @@ class Client(Commands[Value]):
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         self._loading()  # Binds the client to the running event loop.
         if (undone := self._pops.undo(pop)) is not None and self._opened is not None:
-            self._opened.abandon_pop(pop.response, undone)
+            self._opened.add_cleanup(undone, pop.response)
         if wait:
             await self._pops.settle(pop.request.key)
 

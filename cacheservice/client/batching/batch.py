@@ -662,7 +662,7 @@ class NonIdempotentBatch(OperationBatch):
 
 
 class UpkeepBatch(NonIdempotentBatch):
-    """Renewals of locks and push-backs of pops. They continue earlier calls, so they are never held back."""
+    """Renewals of locks, and cleanups after abandoned calls. They are never held back."""
 
     __slots__ = ()
 

@@ -113,8 +113,8 @@ class Router(Dispatcher):
         self._postponed: list[Batch] = []
         """Writes that are routed again at the next check."""
         self.abandoned = AbandonedWrites()
-        self._undoing: dict[Future[Any], Future[Any]] = {}
-        """The responses to abandoned pops, by the task that undoes each."""
+        self.cleanups: dict[Future[Any], Future[Any] | None] = {}
+        """The tasks that clean up after abandoned calls, each with the response to its pop, if any."""
         self._held: list[Batch] = []
         """Writes that wait for the abandoned ones, oldest first."""
         self._barriers: list[tuple[Future[Any], float]] = []
@@ -362,7 +362,7 @@ class Router(Dispatcher):
 
     def _must_wait(self) -> bool:
         return bool(
-            self._undoing or self.cancelled_writes() or (self.abandoned and self.abandoned.may_execute())
+            self.cleanups or self.cancelled_writes() or (self.abandoned and self.abandoned.may_execute())
         )
 
     def _begin_waiting(self) -> None:
@@ -448,19 +448,22 @@ class Router(Dispatcher):
         call.response.add_done_callback(self._resume_writes)
         self._schedule_check()
 
-    def abandon_pop(self, response: Future[Any], undone: Future[Any]) -> None:
-        """Holds later writes back until a pop is `undone`. Its `response` is cancelled if it is not sent."""
-        self._undoing[undone] = response
-        undone.add_done_callback(self._on_undone)
+    def add_cleanup(self, cleanup: Future[Any], pop: Future[Any] | None = None) -> None:
+        """Holds later writes back until `cleanup` has ended, which must write only with UpkeepBatch.
+
+        `pop` is the response to the pop that it undoes. That is cancelled if the pop is not sent.
+        """
+        self.cleanups[cleanup] = pop
+        cleanup.add_done_callback(self._on_cleaned_up)
         self._withdraw_pops(self._held)
 
-    def _on_undone(self, undone: Future[Any]) -> None:
-        del self._undoing[undone]
+    def _on_cleaned_up(self, cleanup: Future[Any]) -> None:
+        del self.cleanups[cleanup]
         self._resume_writes()
 
     def _withdraw_pops(self, held: list[Batch]) -> None:
         """Cancels the abandoned pops among the held writes, which would wait for themselves."""
-        if responses := set(self._undoing.values()):
+        if responses := {pop for pop in self.cleanups.values() if pop is not None}:
             for batch in held:
                 for response in responses.intersection(batch.receiver.awaited()):
                     response.cancel()
@@ -702,7 +705,7 @@ class Router(Dispatcher):
             self._check_waiting(now)
         self._route_postponed()
         self._close_departed()
-        if self.abandoned or self._undoing or not all(stream.is_idle for stream in streams):
+        if self.abandoned or self.cleanups or not all(stream.is_idle for stream in streams):
             self._schedule_check()
 
 

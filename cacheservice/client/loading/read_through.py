@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from inspect import iscoroutinefunction
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading.load import (
@@ -54,6 +55,14 @@ _UNDECODABLE: Final = object()
 ManyLoader = Callable[[list[str]], Awaitable[Mapping[str, Any]]]
 _Waits = dict[asyncio.Task[Any], str]
 """The keys that other callers are loading, by the task that waits for each."""
+
+
+class Deleter(Protocol):
+    """The methods of Client that write-through uses."""
+
+    async def delete(self, key: str) -> bool: ...
+
+    def _delete_ahead(self, key: str) -> asyncio.Task[None]: ...
 
 
 def load_options(
@@ -121,7 +130,7 @@ class _Tasks:
 
     refreshing: set[asyncio.Task[Any]] = field(default_factory=set)
     loading: set[asyncio.Task[Any]] = field(default_factory=set)
-    ending_writes: set[asyncio.Task[Any]] = field(default_factory=set)
+    ending_writes: set[asyncio.Future[None]] = field(default_factory=set)
     is_closed: bool = False
 
 
@@ -211,7 +220,7 @@ class ReadThrough:
         value: Any,
         writer: Callable[[str, Any], Awaitable[object]],
         options: CachingOptions,
-        remove: Callable[[str], Awaitable[object]],
+        cache: Deleter,
     ) -> None:
         """Writes the value to the origin, then caches it (write-through).
 
@@ -220,18 +229,15 @@ class ReadThrough:
         """
         for queue in self._unsaved.queues_with(key):
             await queue.flush()  # An older queued value must not reach the origin after this write.
-        load = await self.begin_write(key, value, remove)
-        # The origin may have changed from here on, so the last step goes on if the caller is cancelled.
+        load = await self.begin_write(key, value, cache)
         try:
             await call_async(writer, key, value)
         except GeneratorExit:
             raise  # The event loop was closed, and nothing can be awaited.
         except BaseException:
-            await shield_quietly(self._spawn(self._tasks.ending_writes, self.abort_write(load, key, remove)))
+            await self.abort_write(load, key, cache)
             raise
-        await shield_quietly(
-            self._spawn(self._tasks.ending_writes, self.end_write(load, key, value, options, remove))
-        )
+        await self.end_write(load, key, value, options, cache)
 
     async def begin(self, keys: list[str], reads: dict[str, LeasedRead] | None = None) -> LoadPlan:
         return await self._plan(await self._loads.acquire(keys, reads))
@@ -357,7 +363,8 @@ class ReadThrough:
         except Exception as error:
             await self.abort(loads, error)
             raise
-        await self._loads.finish(loads, encoded, options, cached)
+        with self._loads.ending(loads):
+            await self._loads.finish(loads, encoded, options, cached)
         return read
 
     def _decode_loaded(self, key: str, data: bytes | None) -> Any:
@@ -374,7 +381,8 @@ class ReadThrough:
 
         Returns stale values to use instead, if there is one for each load.
         """
-        fallbacks = await asyncio.gather(*(self._loads.fail(load, error) for load in loads))
+        with self._loads.ending(loads):
+            fallbacks = await asyncio.gather(*(self._loads.fail(load, error) for load in loads))
         kept = LoadPlan({}, [], [], [], [])
         for load, fallback in zip(loads, fallbacks, strict=True):
             if error is None or fallback is None or not self._put(kept, load.key, fallback.value):
@@ -382,16 +390,14 @@ class ReadThrough:
         _log.warning("serving stale values, because loading %s failed: %r", _format_keys(loads), error)
         return kept.found
 
-    async def begin_write(
-        self, key: str, value: Any, remove: Callable[[str], Awaitable[object]]
-    ) -> Load | None:
+    async def begin_write(self, key: str, value: Any, cache: Deleter) -> Load | None:
         """Removes the key and takes its lease. Returns None if somebody else holds the lease.
 
         Refuses a value that the codec cannot handle, before the origin gets it.
         """
         if value is not None:
             self._decode_loaded(key, self._values.encode(key, value))
-        await remove(key)
+        await cache.delete(key)
         return next(iter((await self._loads.acquire([key])).loads), None)
 
     async def end_write(
@@ -400,27 +406,47 @@ class ReadThrough:
         key: str,
         value: Any,
         options: CachingOptions,
-        remove: Callable[[str], Awaitable[object]],
+        cache: Deleter,
     ) -> None:
         """Caches the value. Removes the key unless the nodes confirm that the lease was still valid."""
-        try:
-            if load is not None:
-                await self.settle([load], {key: value}, options)
-        finally:
+        with self._ending_write(load, key, cache):
+            try:
+                if load is not None:
+                    await self.settle([load], {key: value}, options)
+            except Exception:
+                await cache.delete(key)
+                raise
             if load is None or not load.is_cached:
-                await remove(key)
+                await cache.delete(key)
 
-    async def abort_write(
-        self, load: Load | None, key: str, remove: Callable[[str], Awaitable[object]]
-    ) -> None:
+    async def abort_write(self, load: Load | None, key: str, cache: Deleter) -> None:
         """Removes the key after its writer has raised: the origin may have committed the value anyway."""
-        try:
-            await remove(key)
-        except CacheServiceError as error:
-            _log.warning("could not remove %s after its writer failed: %s", format_key(key), error)
-        finally:
+        with self._ending_write(load, key, cache):
+            try:
+                await cache.delete(key)
+            except CacheServiceError as error:
+                _log.warning("could not remove %s after its writer failed: %s", format_key(key), error)
             if load is not None:
                 await self.abort([load], None)
+
+    @contextmanager
+    def _ending_write(self, load: Load | None, key: str, cache: Deleter) -> Iterator[None]:
+        """Makes `close` wait for the block. If that is cancelled, deletes the key ahead of later writes."""
+        ended = asyncio.Future[None]()
+        self._delay_close(ended)
+        try:
+            with self._loads.ending([] if load is None else [load]):
+                yield
+        except asyncio.CancelledError:
+            self._delay_close(cache._delete_ahead(key))
+            raise
+        finally:
+            if not ended.get_loop().is_closed():
+                ended.set_result(None)
+
+    def _delay_close(self, until: asyncio.Future[None]) -> None:
+        self._tasks.ending_writes.add(until)
+        until.add_done_callback(self._tasks.ending_writes.discard)
 
     async def close(self) -> None:
         """Lets writes finish, and cancels the loads in flight."""
@@ -429,7 +455,7 @@ class ReadThrough:
                 await queue.close()
             except (DeadlineExceeded, WrongFunction, RuntimeError) as error:  # RuntimeError: wrong loop.
                 _log.error("closing a client with values that are not saved: %s", error)
-        if self._tasks.ending_writes:
+        while self._tasks.ending_writes:
             await asyncio.wait(self._tasks.ending_writes)
         self._tasks.is_closed = True
         tasks = [*self._tasks.refreshing, *self._tasks.loading]

@@ -10,8 +10,8 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
@@ -341,6 +341,18 @@ class SingleFlight:
             load.done.exception()
             self._errors.remember(load.key, detached(error))
         return fallback
+
+    @contextmanager
+    def ending(self, loads: Sequence[Load]) -> Iterator[None]:
+        """Gives the loads up if the block is cancelled, so that one of their waiting callers loads."""
+        try:
+            yield
+        except asyncio.CancelledError:
+            for load in loads:
+                self._end(load)
+                if load.done.cancel():
+                    self.release_lease(load.key, load.token)
+            raise
 
     async def close(self) -> None:
         """Cancels all waits, and the renewal and release of leases."""

@@ -61,12 +61,15 @@ class ThreadCall(Generic[T]):
         "_finished",
         "_result",
         "abandoned",
+        "background",
         "context",
         "ending",
+        "has_begun",
         "is_finished",
         "is_given_up",
         "is_wait",
         "start",
+        "task",
     )
 
     def __init__(
@@ -77,6 +80,10 @@ class ThreadCall(Generic[T]):
         self.context = copy_context()
         self.abandoned: AbandonedWrites | None = None
         """Writes of the calling threads that this call must not overtake."""
+        self.background: Background | None = None
+        self.task: asyncio.Task[T] | None = None
+        """Set while the call is in flight."""
+        self.has_begun = False
         self.is_finished = False
         self.is_given_up = False
         self.ending: threading.Thread | None = None
@@ -95,13 +102,18 @@ class ThreadCall(Generic[T]):
         try:
             self._finished.acquire()
         except BaseException:
-            self.is_given_up = True
+            self._give_up()
             raise
         if self.ending is not None:
             self.ending.join()
         if self._error is not None:
             raise self._error
         return self._result  # type: ignore[return-value]
+
+    def _give_up(self) -> None:
+        self.is_given_up = True
+        if self.background is not None and not self.is_finished:
+            self.background.cancel(self)
 
     def finish(self, task: asyncio.Task[T]) -> None:
         try:
@@ -130,7 +142,7 @@ class AwaitedCall(ThreadCall[T]):
         try:
             await self._ended
         except BaseException:
-            self.is_given_up = True
+            self._give_up()
             raise
         return self.result()
 
@@ -163,6 +175,8 @@ class Background:
         self._lock = threading.RLock()
         """Reentrant, because a signal handler may fork the process while its thread begins a call."""
         self._waiting: deque[ThreadCall[Any]] = deque()
+        """The calls to start. One that is given up is queued again, to be cancelled before later ones."""
+        self._is_cancelling = False
         self._is_woken = False
         self._is_stopped = False
         self._in_flight: dict[asyncio.Task[Any], ThreadCall[Any]] = {}
@@ -200,7 +214,7 @@ class Background:
         if not (self._waiting or self._running.locked()) or self._process != os.getpid():
             return False
         calls = [*self._waiting, *self._in_flight.values()]
-        return any(call.is_given_up and not call.is_wait for call in calls) or self._has_abandoned_writes()
+        return any(call.is_given_up for call in calls) or self._has_abandoned_writes()
 
     @property
     def outlives_callers(self) -> bool:
@@ -209,10 +223,7 @@ class Background:
 
     def _has_abandoned_writes(self) -> bool:
         router = self._client._opened
-        return bool(
-            self._client._pops.undoing
-            or (router is not None and (router.cancelled_writes() or router.abandoned))
-        )
+        return router is not None and bool(router.cleanups or router.cancelled_writes() or router.abandoned)
 
     def begin(self, call: ThreadCall[Any]) -> bool:
         """Starts the call. Returns False if this instance has been stopped.
@@ -226,6 +237,7 @@ class Background:
         with self._lock:
             if self.is_stopped:
                 return False
+            call.background = self
             self._waiting.append(call)
             # If an exception skips the wakeup, a running thread finds later calls at its next idle check.
             if not (self._is_woken and self._running.locked()):
@@ -238,6 +250,13 @@ class Background:
         while self._was_refused_thread and not call.is_finished:
             self._stand_in()
         return True
+
+    def cancel(self, call: ThreadCall[Any]) -> None:
+        """Cancels a call that was given up, so that none of its steps follows a later call."""
+        if not self.is_stopped:
+            with self._lock:
+                self._waiting.append(call)
+                self._wake()
 
     def stop(self) -> None:
         """Waits for the calls in flight, closes the client, and ends the thread."""
@@ -283,18 +302,32 @@ class Background:
         is_stopped = self._is_stopped
         while self._waiting:
             call = self._waiting[0]
-            task = self._start(call)
-            self._in_flight[task] = call
+            if self._is_cancelling:
+                return
+            if call.task is not None:
+                # Not at once: a task that has not taken its first step could not clean up.
+                self._is_cancelling = True
+                self._loop.call_soon(self._cancel, call.task)
+            elif not call.has_begun:
+                call.has_begun = True
+                task = call.task = self._start(call)
+                self._in_flight[task] = call
+                if call.is_wait:
+                    self._waits.add(task)
+                task.add_done_callback(self._finish)
             self._waiting.popleft()
-            if call.is_wait:
-                self._waits.add(task)
-            task.add_done_callback(self._finish)
         if is_stopped and self._closing is None:
             self._closing = self._loop.create_task(self._close())
             self._closing.add_done_callback(lambda _: self._loop.stop())
 
+    def _cancel(self, task: asyncio.Task[Any]) -> None:
+        task.cancel()
+        self._is_cancelling = False
+        self._begin_waiting()
+
     def _finish(self, task: asyncio.Task[Any]) -> None:
         call = self._in_flight.pop(task)
+        call.task = None
         self._waits.discard(task)
         # Coroutines cannot join a thread, and their next call tends to follow soon.
         can_join = not (isinstance(call, AwaitedCall) or self._was_refused_thread)

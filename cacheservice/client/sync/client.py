@@ -403,13 +403,13 @@ class SyncClient(Generic[Value]):
             key = checked_key(key)
             for queue in self._unsaved.queues_with(key):
                 queue.flush()  # An older queued value must not reach the origin after this write.
-            load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache.delete))
+            load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache))
             try:
                 call_sync(writer, key, value)
             except BaseException:
-                self._run(lambda cache: cache.read_through.abort_write(load, key, cache.delete))
+                self._run(lambda cache: cache.read_through.abort_write(load, key, cache))
                 raise
-            self._run(lambda cache: cache.read_through.end_write(load, key, value, options, cache.delete))
+            self._run(lambda cache: cache.read_through.end_write(load, key, value, options, cache))
 
     def write_behind(
         self,
@@ -549,14 +549,17 @@ class SyncClient(Generic[Value]):
 
         It runs in the background thread, which serves all callers: it must not block. If the process forks,
         the fork waits for it. With `is_repeatable` it is cancelled instead, and restarted after the fork: use
-        this for long, idempotent work.
+        this for long, idempotent work. It is also cancelled if an exception interrupts the calling thread.
         """
         return self._run(work, is_wait=is_repeatable)
 
     async def acall(
         self, work: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_repeatable: bool = False
     ) -> T:
-        """Runs `work` with the underlying asyncio Client, like `call`, but is awaitable in any event loop."""
+        """Runs `work` with the underlying asyncio Client, like `call`, but is awaitable in any event loop.
+
+        Cancelling this call cancels `work`.
+        """
         forking.warn_if_uwsgi_will_fork()
         while True:
             call = AwaitedCall(work if self._parent is None else self._in_view(work), is_wait=is_repeatable)

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
@@ -142,10 +143,20 @@ class SyncWriteBehind:
             with self._submitting:
                 done = None if self._is_stopped else asyncio.run_coroutine_threadsafe(work, self._loop)
             if done is not None:
-                return done.result()
+                return self._result(done)
         work.close()
         refuse_if_finalizing()
         raise _Stopped("this WriteBehind is closed")
+
+    def _result(self, call: Future[None]) -> None:
+        """Waits for a call. If this thread is interrupted, cancels it before the thread's next write."""
+        try:
+            call.result()
+        except BaseException:
+            if call.cancel():
+                with suppress(_Stopped):
+                    self._run(asyncio.sleep(0))
+            raise
 
     def _work(self) -> None:
         try:
