@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS
+from cacheservice.errors import Unavailable
 from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Operation, Set
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
@@ -270,5 +271,31 @@ def test_a_lease_outlasts_a_term_without_a_majority() -> None:
         assert "no majority" in ownership.holders(key).refusal
         assert (await call(world, "n3", Get(key, lease=TO_LOAD))).lease is None
         assert (await call(world, "n3", Set(key, b"loaded", lease_token=lease.token))).stored
+
+    simulate(5, story, Namespaces(NamespacePolicy(is_strict=True)))
+
+
+@pytest.mark.slow
+def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def story(world: World) -> None:
+        key, failing, other = key_of(world, "n2", "n3"), world.nodes["n1"], world.nodes["n2"]
+        await call(world, "n2", Set(key, b"old", tags=("t",)))
+        execute = failing.node.invalidations._execute
+
+        async def execute_alone(*arguments: Any) -> object:
+            isolate(world, "n1")
+            return await execute(*arguments)
+
+        monkeypatch.setattr(failing.node.invalidations, "_execute", execute_alone)
+        with pytest.raises(Unavailable):
+            await failing.spawn(failing.node.invalidations.invalidate(FenceKind.TAG, "t", 1_000))
+        assert len(failing.node.shard.fences) == 1
+        await call(world, "n2", Set("untagged", b"v"))
+        await other.spawn(other.node.invalidations.invalidate(FenceKind.TAG, "t", 9_000))
+        assert (await call(world, "n2", Set(key, b"new", tags=("t",), if_absent=True))).stored
+        await heal(world)
+        assert (await call(world, "n1", Get(key))).value == b"new"
 
     simulate(5, story, Namespaces(NamespacePolicy(is_strict=True)))
