@@ -110,11 +110,12 @@ class Recovery:
         loading = [each.node_id for each in starting if each.snapshot and each.node_id not in loaded]
         present = {self._node.node_id, *(each.node_id for each in starting)}
         voters = dict(latest.volatile.voters[-1] if latest.term else ())
+        witnesses = {*voters, self._node.agreement.founder} - {""}
         needs_voters = any(each.restored and not each.trusts_snapshot for each in statuses.values())
-        absent = sorted((voters.keys() if needs_voters else latest.seats.keys()) - present)
+        absent = sorted((witnesses if needs_voters else latest.seats.keys()) - present)
         # Snapshots count only with all voters. But a majority must serve its other keys.
         is_volatile = self._node.shard.namespaces.guarantees == {Guarantee.VOLATILE}
-        needs_all = needs_voters and (is_volatile or 2 * len(absent) >= len(voters))
+        needs_all = needs_voters and (is_volatile or 2 * len(voters.keys() - present) >= len(voters))
         missing = absent if needs_all else missing_nodes(latest, present)
         if missing:
             self._awaits_all_until = self._clock.now_ms() + STRAGGLER_WAIT_MS
@@ -138,6 +139,9 @@ class Recovery:
         node.agreement.trusts_snapshot = allows_stale
         if node.node_id in self._saved.members:
             node.ownership.served_under = self._saved
+            if node.agreement.founder and not allows_stale:
+                # Another cluster exists only if the founder has lost its disk, with unknown writes.
+                node.reconciliation.withheld_below = node.shard.next_version()
         elif restored and not (self._saved.term or is_outdated):
             node.reconciliation.offer_all()
         limits = {Stage.GATHERING: wait_ms, Stage.LOADING: LOADING_WAIT_MS}

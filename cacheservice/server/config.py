@@ -364,7 +364,8 @@ class Settings(LoadSettings, BaseSettings):
     knows no cluster waits until all seeds respond. So does one that finds no majority of the disks."""
     ordinal: Annotated[int, Field(ge=0)] | None = None
     """The pod's number in its StatefulSet. There are other replicas if it is above 0, or if the seeds resolve
-    to other pods. The node then waits up to warmup_timeout_seconds longer before it serves on its own."""
+    to other pods. The node then waits up to warmup_timeout_seconds longer before it serves on its own.
+    With a data_dir, node_id must end in this number, and pod 0 counts as a seed even if DNS omits it."""
     warmup_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 600.0
     """How long a node waits to receive the entries that it owns before it reports ready anyway. Once it is
     ready, the next node can be stopped without losing entries."""
@@ -456,6 +457,7 @@ class Settings(LoadSettings, BaseSettings):
     @model_validator(mode="after")
     def _check_consistency(self) -> Settings:
         _check_advertise(self)
+        _check_ordinal(self)
         _check_ttls(self.default_ttl_seconds, self.max_ttl_seconds)
         if self.workers > 1:
             _check_workers(self)
@@ -497,6 +499,14 @@ class Settings(LoadSettings, BaseSettings):
         """Whether the namespace has strict consistency; "" stands for all without settings of their own."""
         own = self.namespaces[namespace].consistency if namespace in self.namespaces else None
         return (own or self.consistency) == "strict"
+
+    @property
+    def founder(self) -> str:
+        """The id of pod 0, or of its first worker, in a StatefulSet with volumes; otherwise empty."""
+        match = re.fullmatch(rf"(.+)-{self.ordinal}(-w\d+)?", self.node_id)
+        if self.ordinal is None or self.data_dir is None or match is None:
+            return ""
+        return f"{match[1]}-0-w0" if match[2] else f"{match[1]}-0"
 
     @property
     def strict_namespaces(self) -> list[str]:
@@ -673,6 +683,14 @@ def _check_advertise(settings: Settings) -> None:
     has_others = bool(settings.seeds) or settings.workers > 1
     if is_wildcard(host) and (settings.advertise or has_others):
         raise ValueError(f"advertise must be an address that other nodes can connect to, not {host}")
+
+
+def _check_ordinal(settings: Settings) -> None:
+    if settings.ordinal is not None and settings.data_dir and not settings.founder:
+        raise ValueError(
+            f"with ordinal and data_dir, node_id must be the pod's name, which ends in -{settings.ordinal}, "
+            f"got {settings.node_id!r}"
+        )
 
 
 def _check_workers(settings: Settings) -> None:

@@ -40,6 +40,11 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
             "remove them from seeds"
             f"{unused and f'. Also, {unused}'} ({_DOCS})"
         )
+    if needs_response and settings.founder and settings.founder not in statuses:
+        return (
+            f"this node waits for {settings.founder}, because pods that DNS omits may have newer data. "
+            f"If that pod cannot start because its volume is lost, delete its claim and the pod ({_DOCS})"
+        )
     if unused:
         raise UnusableFiles(f"cannot start, because {unused} ({_FOLDER_DOCS})")
     return ""

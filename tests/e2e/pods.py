@@ -66,13 +66,19 @@ class Pod(NodeProcess):
         resolver.write_text(cluster.resolver_of(facts["metadata.namespace"]))
         network = f"/run/netns/{cluster.network.namespace(self.host)}"
         joining = (str(resolver), str(self.memory.processes), network)
+        environment = image_variables() | variables(objects, **facts)
+        self.volume = cluster.folder / f"data-{name}.{self.namespace}"
+        """Outlives the pod, like a volume claim."""
+        if "CACHESERVICE_DATA_DIR" in environment:
+            self.volume.mkdir(exist_ok=True)
+            environment["CACHESERVICE_DATA_DIR"] = str(self.volume)
         super().__init__(
             folder,
             name,
             prefix=("unshare", "--mount", "sh", "-ec", _START, "sh", *joining),
             listen=None,
             source=cluster.source,
-            variables=image_variables() | variables(objects, **facts),
+            variables=environment,
         )
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -109,6 +110,53 @@ def test_no_pod_is_ready_alone_while_the_others_are_out_of_reach(kubernetes: Kub
     assert not any(pod.is_ready for pod in waiting)
     kubernetes.network.heal()
     pods.wait_ready()
+
+
+@pytest.mark.parametrize("founds_again", [False, True])
+async def test_a_value_stays_replaced_when_pod_0_has_served_alone_and_lost_its_volume(
+    kubernetes: Kubernetes, tool: Tool, founds_again: bool
+) -> None:
+    """DNS does not list the only voter meanwhile, so pod 0 cannot tell that it exists."""
+    values = f"persistence.enabled=true,settings.restore_wait_seconds=3,{NO_WAIT_FOR_SEEDS}"
+    pods = kubernetes.install(charted(tool, *PATIENT, "--set", values), replicas=2)
+
+    async def write(keys: list[str], value: bytes) -> None:
+        pods.wait_ready()
+        async with Client(pods.addresses) as client:
+            await client.set_many(dict.fromkeys(keys, value))
+
+    keys = [f"key{number}" for number in range(20)]
+    await write(keys, b"old")
+    assert [pods.delete(0), pods.delete(1)] == [0, 0]
+    alone = pods.create(0)
+    await write(keys, b"new")
+    pods.crash(alone.machine)
+    shutil.rmtree(alone.volume)
+    if founds_again:
+        pods.create(0)
+        await write([f"other{number}" for number in range(100)], b"makes this cluster the fuller one")
+    for ordinal in {0, 1} - pods.pods.keys():
+        pods.create(ordinal)
+    pods.wait_ready()
+    async with Client(pods.addresses) as client:
+        assert [await client.get(key) for key in keys] == [None] * len(keys)
+
+
+async def test_snapshots_count_if_pod_0_has_stopped_first_and_returns_last_with_its_volume(
+    kubernetes: Kubernetes, tool: Tool
+) -> None:
+    values = f"persistence.enabled=true,{NO_WAIT_FOR_SEEDS},settings.warmup_timeout_seconds=1"
+    pods = kubernetes.install(charted(tool, *PATIENT, "--set", values), replicas=2)
+    pods.wait_ready()
+    async with Client(pods.addresses) as client:
+        await client.set("key", b"value")
+    assert [pods.delete(0), pods.delete(1)] == [0, 0]
+    voter = pods.create(1)
+    wait_until(lambda: "waiting for cacheservice-0" in voter.log.read_text(), "the voter waits")
+    pods.create(0)
+    pods.wait_ready()
+    async with Client(pods.addresses) as client:
+        assert await client.get("key") == b"value"
 
 
 def test_a_pod_with_another_cluster_id_stops_the_rollout(kubernetes: Kubernetes, tool: Tool) -> None:

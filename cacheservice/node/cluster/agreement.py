@@ -102,6 +102,8 @@ class Agreement:
         """Called when the result of `has_gone_on_without` may have changed."""
         self.missing_seeds: Callable[[Collection[str], Evidence], Awaitable[list[str]]] = _no_seeds
         """Given the nodes that have responded, returns the seeds that fail to give the evidence."""
+        self.founder = ""
+        """The node that stands in for machines that the seeds omit; see joining.py."""
         self.unreachable = peers.unreachable
         """The nodes that did not respond to the last message, and for each whether its port is closed."""
         self.has_quorum = True
@@ -550,7 +552,8 @@ class Agreement:
         alive = self._peers.view.active.union(statuses) - closed - ended - starting
         # A firewall can feign a closed port, and a proxy the end of a lifeline, so it takes both.
         stopped = frozenset(starting | ended & (closed | self._peers.view.left))
-        return Survey(statuses, alive, self._dead() - alive, self._overdue(), forgotten, stopped, missing)
+        dead = self._dead() - alive
+        return Survey(statuses, alive, dead, self._overdue(), forgotten, stopped, missing, self.founder)
 
     async def _check_seeds(self, statuses: dict[str, Status]) -> Evidence:
         """Returns the next `Configuration.missing_evidence`; see joining.py.
@@ -570,7 +573,9 @@ class Agreement:
         if unasked := self._peers.view.starting - statuses.keys() - self.unreachable.keys():
             statuses |= await self.statuses(unasked)
         evidence = needed()
-        if not (evidence and await self.missing_seeds(statuses, evidence)):
+        participants = choose_participants(Survey(statuses), self._node_id)
+        lacks_founder = evidence is Evidence.RESPONSE and self.founder and self.founder not in participants
+        if not (lacks_founder or (evidence and await self.missing_seeds(statuses, evidence))):
             return Evidence.NONE
         if has_durable_majority(statuses):
             return evidence

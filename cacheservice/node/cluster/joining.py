@@ -4,6 +4,10 @@ The sides of a partition judge each other by their numbers, and by which process
 judge their snapshots by the disks of their voters. A process that starts unseen would make either judgement
 wrong. So it may join nodes that are certain to be the only ones that serve, and otherwise needs evidence from
 every seed. The round that admits it gathers that evidence (`Agreement._check_seeds`).
+
+The seeds of a StatefulSet omit pods without an address, and no pod knows how many there should be. But every
+StatefulSet has a pod 0, the founder. It takes part in each round that needs a response from every seed, so
+its disk shows whether any nodes have served unseen (`Survey.may_have_served_unseen`).
 """
 
 from __future__ import annotations

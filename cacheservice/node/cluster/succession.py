@@ -58,6 +58,8 @@ class Survey:
     """Nodes that serve no clients: their processes have ended, or they are still starting."""
     missing_evidence: Evidence = Evidence.NONE
     """What the seeds have failed to give in this round."""
+    founder: str = ""
+    """The node that stands in for machines that the seeds omit; see joining.py."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
@@ -93,6 +95,16 @@ class Survey:
     def latest(self) -> Configuration:
         """Returns the configuration that the next one must build on; the empty one in a new cluster."""
         return max(self.accepted(), key=lambda each: each.volatile.precedence, default=Configuration())
+
+    def may_have_served_unseen(self) -> bool:
+        """Whether the founder has no vote, and no disk that rules out a term without the voters."""
+        latest, status = self.latest(), self.statuses.get(self.founder)
+        if not self.founder or self.founder in dict(latest.volatile.voters[-1]):
+            return False
+        if status is None or not status.vote.accepted.term:
+            return True
+        own = status.vote.accepted
+        return own.volatile.diverged_at(latest.volatile) > 0 or own.first_version > latest.first_version
 
     def ended(self) -> set[str]:
         """Returns the voters whose lifeline to one of the nodes has ended."""
@@ -208,6 +220,7 @@ class _Succession:
         is_outdated = self._is_any_rival_lost(quorums[Guarantee.VOLATILE]) or any(
             _has_unlisted_writes(node_id, status, last.volatile) for node_id, status in self._present.items()
         )
+        is_outdated |= self._lacks_witness and self._survey.may_have_served_unseen()
         unbroken = set() if is_outdated else self._running - diverged
         seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
         target = self._target(seats)

@@ -106,6 +106,8 @@ class Reconciliation:
         self._replicator = replicator
         self._diverged_at = 0
         """The version from which the cluster lacks this node's writes; 0 if it has them all."""
+        self.withheld_below = 0
+        """Volatile entries below this version are not offered to a cluster that was founded separately."""
 
     @property
     def is_pending(self) -> bool:
@@ -148,13 +150,16 @@ class Reconciliation:
                     return
                 await self._offer(self._recent_deletions(since))
                 for _, found in self._shard.store.walk():
-                    until = self._ownership.stale_below
-                    await self._offer(
-                        each for each in self._shard.changes_in(found) if since <= each.version < until
-                    )
+                    changes = self._shard.changes_in(found)
+                    await self._offer(each for each in changes if self._is_offered(each, since))
                     await asyncio.sleep(0)
             forked.clear()
             self._diverged_at = 0
+
+    def _is_offered(self, change: Change, since: int) -> bool:
+        if self._shard.namespaces.of(change.key).guarantee is Guarantee.VOLATILE:
+            since = max(since, self.withheld_below)
+        return since <= change.version < self._ownership.stale_below
 
     async def _offer_keys(self, hints: Hints) -> None:
         keys = list(hints.times)

@@ -68,11 +68,29 @@ async def test_a_node_serves_alone_only_once_silent_seeds_have_closed_their_port
     await until(server._node.ownership.is_serving)
 
 
+async def test_pods_with_volumes_found_no_cluster_without_pod_0(
+    stack: AsyncExitStack, tmp_path: Path
+) -> None:
+    one, _ = await joining(stack, node_id="pod-1", ordinal=1, data_dir=tmp_path, warmup_timeout_seconds=0)
+    assert "waits for pod-0," in await refused(one)
+    await joining(stack, node_id="pod-0", ordinal=0, data_dir=tmp_path, seeds=[address_of(one)])
+    await until(one._node.ownership.is_serving)
+
+
+def test_the_founder_follows_from_the_name_of_a_pod_with_a_volume(tmp_path: Path) -> None:
+    assert Settings(node_id="a-2-12", ordinal=12, data_dir=tmp_path).founder == "a-2-0"
+    assert Settings(node_id="a-2-w3", ordinal=2, data_dir=tmp_path).founder == "a-0-w0"
+    assert not Settings(node_id="a-2", ordinal=2).founder
+    with pytest.raises(ValueError, match="ends in -2"):
+        Settings(node_id="a", ordinal=2, data_dir=tmp_path)
+
+
+@pytest.mark.parametrize("settings", [{"seeds": [NOBODY]}, {"ordinal": 1, "warmup_timeout_seconds": 0}])
 async def test_the_round_that_admits_a_node_checks_the_seeds_itself(
-    stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
 ) -> None:
     monkeypatch.setattr(app, "reason_to_wait", lambda *_: asyncio.sleep(0, ""))
-    server, _ = await joining(stack, node_id="n1", seeds=[NOBODY], data_dir=tmp_path)
+    server, _ = await joining(stack, node_id="n-1", data_dir=tmp_path, **settings)
     await until(lambda: bool(server._node.ring.members))
     assert not await server._node.agreement._review()
     assert not server._node.ownership.term
