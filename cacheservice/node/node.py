@@ -28,6 +28,7 @@ from cacheservice.node.rebalancing.handoff import Handoff
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.rebalancing.transfer import HotReplicas, Transfer
 from cacheservice.node.regions.regions import Regions
+from cacheservice.node.replication.fence_sender import FenceSender
 from cacheservice.node.replication.invalidations import Invalidations
 from cacheservice.node.replication.repair import HintedHandoff, Reconciliation
 from cacheservice.node.replication.replica import Replica
@@ -113,6 +114,7 @@ class Node:
             clock,
             ownership,
             agreement,
+            FenceSender(shard.fences, transport, peers, ownership, agreement, replicator.hints.record_gap),
             config.forward_timeout_ms,
         )
 
@@ -286,7 +288,7 @@ class Node:
             replicator.hints
             or self.reconciliation.is_pending
             or (self.regions is not None and self.regions.custody.has_backlog)
-            or not ownership.configuration.members.isdisjoint(self.invalidations.lacking())
+            or not ownership.configuration.members.isdisjoint(self.invalidations.sender.lacking())
             or (replicator.writes_in_flight and not ownership.is_serving())
         )
         dropped_hints = replicator.hints.has_gap or self.replica.borrowed.has_gap

@@ -1392,7 +1392,7 @@ class ReadingRequest(_message.Message):
 
     @_builtins.property
     def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
-        """The fences that may follow, without versions; at most 10,000. If there are none, any fence may follow."""
+        """The fences that may follow, without versions; at most 10,000."""
 
     def __init__(
         self,

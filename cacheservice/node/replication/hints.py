@@ -39,6 +39,10 @@ class Hints:
             self._bytes += size
         self.times[key] = now
 
+    def record_gap(self) -> None:
+        """Records that another node has missed changes of unknown keys."""
+        self.has_gap = True
+
     def oldest(self, count: int) -> list[str]:
         return list(islice(self.times, count))
 

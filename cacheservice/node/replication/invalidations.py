@@ -1,17 +1,16 @@
 """Invalidates entries by tag or prefix on all nodes, even while entries move between them.
 
 An invalidation becomes a fence: a version above every write acknowledged before. Each node records it,
-removes its matching entries up to that version, and rejects older ones that were still in flight. Unreachable
-nodes get the fence later; nodes that join or rejoin get all fences.
+removes its matching entries up to that version, and rejects older ones that were still in flight.
+See fence_sender.py for how it reaches them.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import groupby, takewhile
+from itertools import groupby
 from typing import Any
 
 from cacheservice.clock import Clock
@@ -22,16 +21,16 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
+from cacheservice.node.replication.fence_sender import FenceSender
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, plain_kind, spares
 
-FENCES_PER_REQUEST = 1_000
 MAX_COORDINATED = 2_000
 """A node begins no invalidation while it coordinates this many tags and prefixes."""
-BACKLOG_FENCES = MAX_COORDINATED + FENCES_PER_REQUEST
-"""A node that lacks more fences than can be in flight has a backlog, which only one task sends at a time."""
+CONCURRENT_SWEEPS = 32
+"""Sweeps that one request runs at a time. Each takes turns of the event loop, which are slow under load."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +73,10 @@ class Invalidations:
         clock: Clock,
         ownership: Ownership,
         agreement: Agreement,
+        sender: FenceSender,
         forward_timeout_ms: int,
     ) -> None:
+        self.sender = sender
         self.in_all_regions: (
             Callable[[FenceKind, list[str], int], Coroutine[Any, Any, InvalidationResult]] | None
         ) = None
@@ -95,32 +96,14 @@ class Invalidations:
         """Number of tags and prefixes in the invalidations that this node is coordinating."""
         self._admitting = asyncio.Lock()
         self._finished = asyncio.Event()
-        self._last_number = 0
-        self._due_number = 0
-        """Fences with higher numbers were made in this term, and are being sent for the first time."""
-        self._own: dict[int, Fence] = {}
-        """Fences that were made, restored or relayed here, by number, until all nodes have them."""
-        self._received: deque[Fence] = deque(maxlen=16 * FENCES_PER_REQUEST)
-        """The latest fences from other nodes; see `term_began`."""
-        self._acknowledged: dict[str, tuple[int, int]] = {}
-        """By node: its `Seat.process`, and the number of the last fence in `_own` that it has."""
-        self._backlogs: dict[str, asyncio.Task[int | None]] = {}
-        """By node: the task that is sending its backlog."""
 
     def record(self, fence: Fence) -> None:
         """Records a fence that was made or restored here, so that the other nodes get it, too."""
-        self._add(fence)
-        self._due_number = self._last_number
-
-    def _add(self, fence: Fence) -> None:
-        self._last_number += 1
-        self._own[self._last_number] = fence
         self._shard.fence(fence)
+        self.sender.require([fence])
 
     def term_began(self, before: Configuration) -> None:
-        """Passes on the recent fences if a member is gone, which may have sent its own to only some nodes."""
         current, origins = self._ownership.configuration, self._shard.origins
-        self._due_number = self._last_number
         # The handoff after a partition ends only when the losing side has offered its writes.
         is_merging = origins.is_split and current.is_moving
         origins.term_began(
@@ -128,10 +111,7 @@ class Invalidations:
             is_split=self._ownership.is_minority or current.may_be_split or is_merging,
             has_new_member=not before.keeps_members_of(current),
         )
-        if not current.keeps_members_of(before):
-            for fence in filter(self._shard.fences.holds, self._received):
-                self.record(fence)
-            self._received.clear()
+        self.sender.term_began(before)
 
     def repeat(self, since: int) -> None:
         """Repeats the invalidations from version `since` on, after this node's side has lost a partition.
@@ -223,12 +203,12 @@ class Invalidations:
             return version or 0
 
         async def highest_version(above: int, within_ms: int, fences: list[Fence]) -> int:
-            asked = [node_id for node_id in self._processes() if node_id not in unreachable]
+            asked = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
             versions = await asyncio.gather(*(ask(each, above, within_ms, fences) for each in asked))
             await self._until_excluded(unreachable, give_up_at)
             return self._shard.version_above(max(versions, default=0))
 
-        processes, announced = self._processes(), [Fence(kind, pattern, 0) for pattern in patterns]
+        processes, announced = self.sender.processes(), [Fence(kind, pattern, 0) for pattern in patterns]
         self._require_quorums(announced)  # Otherwise retries would fill the nodes with announcements.
         self.next_version(0, open_ms, announced)
         version = await highest_version(0, open_ms, announced)
@@ -244,20 +224,16 @@ class Invalidations:
         fences, unreachable = announcement.fences, announcement.unreachable
         covered = self._require_quorums(fences)
         for fence in fences:
-            self._add(fence)
-        last_number = self._last_number
+            self._shard.fence(fence)
         durable = self._wait_durable(fences, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
-        others = [node_id for node_id in self._processes() if node_id not in unreachable]
+        others = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
         sweep = self._remove(fences)
-        try:
-            remote = await asyncio.gather(*(self._send(node_id, send_timeout_ms) for node_id in others))
-        finally:
-            self._due_number = max(self._due_number, last_number)
-        failed = [node_id for node_id, count in zip(others, remote, strict=True) if count is None]
+        remote = await self.sender.send(others, fences, send_timeout_ms)
+        failed = [node_id for node_id in others if node_id not in remote]
         await self._until_excluded(failed, max(give_up_at, announcement.closed_at))
         is_complete = self._clock.now_ms() < announcement.open_until and self._has_reached_all(announcement)
-        removed = await sweep + sum(filter(None, remote))
+        removed = await sweep + sum(remote.values())
         if any(map(self._ownership.configuration.refuses_keys, covered)):
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
             raise NoOwnerReachable(
@@ -306,17 +282,21 @@ class Invalidations:
 
         Returns how many of the removed entries this node is the primary of.
         """
-        removed = 0
-        durable = None
+        removed, durable, has_known = 0, None, False
+        sweeps: list[asyncio.Future[int]] = []
         for _, group in groupby(fences, lambda fence: (fence.kind, fence.version)):
             together = list(group)
             if new := list(filter(self._shard.fence, together)):
-                self._received.extend(new)
                 durable = self._wait_durable(new, self._forward_timeout_ms) or durable
-                removed += await self._remove(new)
-            # The sweep of a known fence, or of a later one, may not have ended.
-            if new != together and self._in_flight:
-                await asyncio.wait(self._in_flight)
+                sweeps.append(self._remove(new))
+            has_known |= new != together
+            if len(sweeps) == CONCURRENT_SWEEPS:
+                removed += await sweeps.pop(0)
+        for sweep in sweeps:
+            removed += await sweep
+        # The sweep of a known fence, or of a later one, may not have ended.
+        if has_known and self._in_flight:
+            await asyncio.wait(self._in_flight)
         if durable is not None:
             # A disk error is tolerable: a starting node gets the fences from its peers.
             await durable.future
@@ -363,33 +343,9 @@ class Invalidations:
             for fence in fences:
                 self._shard.changes.invalidated(Fence(plain, fence.pattern, fence.version))
 
-    def _processes(self) -> dict[str, int]:
-        """Returns the other nodes that hold keys, each with its `Seat.process`, or 0 without a seat."""
-        seats = self._ownership.configuration.seats
-        others = self._peers.view.active.union(seats) - {self._node_id}
-        return {node_id: seats[node_id].process if node_id in seats else 0 for node_id in sorted(others)}
-
-    def lacking(self) -> list[str]:
-        """Returns the nodes that may lack a fence that this node must send them.
-
-        Fences still in flight do not count, or no node would catch up while invalidations overlap.
-        """
-        processes = self._processes() if len(self._shard.fences) else {}
-        return [
-            node_id
-            for node_id, process in processes.items()
-            if not self._has_acknowledged(node_id, process, self._due_number)
-        ]
-
-    def _has_acknowledged(self, node_id: str, process: int, number: int) -> bool:
-        known, last = self._acknowledged.get(node_id, (None, 0))
-        return known == process and last >= number
-
     async def propagate(self, timeout_ms: int) -> None:
         """Sends fences to the nodes that lack them. Must be called often."""
-        if reachable := [node_id for node_id in self.lacking() if node_id not in self._agreement.unreachable]:
-            await asyncio.gather(*(self._send(node_id, timeout_ms) for node_id in reachable))
-        self._prune()
+        await self.sender.send_backlogs(timeout_ms)
         self._shard.origins.announcements.prune()
         self.recently_dead()
 
@@ -414,63 +370,6 @@ class Invalidations:
             self._peers.failed(failure, timeout_ms)
             self._agreement.suspect(node_id)
             return None
-
-    async def _send(self, node_id: str, timeout_ms: int) -> int | None:
-        """Sends the node the fences that it lacks; returns how many entries it removed, None on failure."""
-        try:
-            async with asyncio.timeout(timeout_ms / 1_000):
-                while node_id in self._backlogs:
-                    await asyncio.wait([self._backlogs[node_id]])
-        except TimeoutError:
-            return None
-        process = self._processes().get(node_id)
-        if process is None:
-            return None
-        known, last = self._acknowledged.get(node_id, (None, 0))
-        fences: Sequence[Fence]
-        if known == process:
-            # From the end, because the backlog of another node may be long.
-            numbers = takewhile(lambda number: number > last, reversed(self._own))
-            fences = [self._own[number] for number in numbers][::-1]
-        else:
-            fences = list(self._shard.fences)
-        delivery = self._deliver(node_id, process, fences, self._last_number, timeout_ms)
-        if len(fences) <= BACKLOG_FENCES:
-            return await delivery
-        backlog = self._backlogs[node_id] = asyncio.create_task(delivery)
-        backlog.add_done_callback(lambda _: self._backlogs.pop(node_id))
-        return await asyncio.shield(backlog)  # It may take longer than any one caller waits.
-
-    async def _deliver(
-        self, node_id: str, process: int, fences: Sequence[Fence], last_number: int, timeout_ms: int
-    ) -> int | None:
-        removed = 0
-        try:
-            for start in range(0, len(fences), FENCES_PER_REQUEST):
-                batch = fences[start : start + FENCES_PER_REQUEST]
-                removed += await self._transport.invalidate(node_id, batch, timeout_ms=timeout_ms)
-        except PeerUnreachable as failure:
-            self._peers.failed(failure, timeout_ms)
-            self._agreement.suspect(node_id)
-            return None
-        if not self._has_acknowledged(node_id, process, last_number):
-            self._acknowledged[node_id] = (process, last_number)
-        return removed
-
-    def _prune(self) -> None:
-        """Forgets fences that all other nodes have, and nodes that have gone."""
-        processes = self._processes()
-        self._acknowledged = {
-            node_id: state for node_id, state in self._acknowledged.items() if node_id in processes
-        }
-        oldest = min(
-            (self._acknowledged.get(node_id, (0, 0))[1] for node_id in processes), default=self._last_number
-        )
-        self._own = {
-            number: fence
-            for number, fence in self._own.items()
-            if number > oldest and self._shard.fences.holds(fence)
-        }
 
     def recently_dead(self) -> list[str]:
         """Returns the nodes that were declared dead within the last FENCE_MS.

@@ -36,17 +36,10 @@ class Announcements:
         """Each fence with the time at which its announcement expires."""
         self._count = 0
         self._prefix_lengths: set[int] = set()
-        self._all_until = clock.now_ms()
 
     def add(self, fences: Sequence[Fence], version: int, within_ms: int) -> None:
-        """Expects the fences for that long. Earlier builds name none, which stands for any.
-
-        Raises NotReady if there is no room for them.
-        """
+        """Expects the fences for that long. Raises NotReady if there is no room for them."""
         until = self._clock.now_ms() + min(within_ms, FENCE_MS)
-        if not fences:
-            self._all_until = max(self._all_until, until)
-            return
         if self._count + len(fences) > MAX_ANNOUNCED:
             raise NotReady(f"not invalidated: {self._count:,} other tags and prefixes are being invalidated")
         self._count += len(fences)
@@ -78,8 +71,6 @@ class Announcements:
 
     def cover(self, key: str, tags: tuple[str, ...], origin: int, now: int) -> bool:
         """Whether an invalidation in progress must remove such an entry."""
-        if now < self._all_until:
-            return True
         if not self._count:
             return False
         names = [(FenceKind.TAG, tag) for tag in tags]

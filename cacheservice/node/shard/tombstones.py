@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
+from itertools import islice
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
@@ -264,15 +265,14 @@ class Fences:
                 highest = version
         return highest
 
-    def holds(self, fence: Fence) -> bool:
-        """Whether an invalidation is still remembered, and is the latest one of its tag or prefix."""
+    def latest(self, count: int) -> list[Fence]:
+        """Returns the fences that were added last, the oldest first."""
         self._expire()
-        found = self._found.get((fence.kind, fence.pattern))
-        return found is not None and found[0] == fence.version
+        rows = islice(self._found.items(), max(0, len(self._found) - count), None)
+        return [Fence(kind, pattern, version) for (kind, pattern), (version, _) in rows]
 
     def __iter__(self) -> Iterator[Fence]:
-        self._expire()
-        return iter([Fence(kind, pattern, version) for (kind, pattern), (version, _) in self._found.items()])
+        return iter(self.latest(len(self._found)))
 
     def __len__(self) -> int:
         return len(self._found)

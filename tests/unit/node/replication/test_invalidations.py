@@ -9,10 +9,11 @@ import pytest
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.operations import Change, Set
+from cacheservice.node.replication import fence_sender
 from cacheservice.node.replication import invalidations as invalidations_module
 from cacheservice.node.replication.invalidations import InvalidationResult
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import FENCE_BYTES, Fence, FenceKind
 from cacheservice.store import Entry
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster, key_owned_by
 
@@ -126,7 +127,10 @@ async def test_a_node_whose_responses_were_lost_is_told_later(cluster: Cluster) 
     assert held(cluster) == set()
 
 
-async def test_each_is_told_what_it_lacks_and_no_more(cluster: Cluster) -> None:
+async def test_each_is_told_what_it_lacks_and_no_more(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fence_sender, "RELAYED_FENCES", 0)
     await invalidate(cluster, "n1", FenceKind.TAG, "one")
     cluster.cut_off = {"n3"}
     await invalidate(cluster, "n1", FenceKind.TAG, "two")
@@ -140,19 +144,22 @@ async def test_each_is_told_what_it_lacks_and_no_more(cluster: Cluster) -> None:
     assert sorted(fences_sent(cluster)) == [("n1", "n3", 3), ("n1", "n4", 2)]
 
 
-async def test_who_was_away_gets_all_that_is_remembered(cluster: Cluster) -> None:
+async def test_who_was_away_gets_all_that_is_remembered(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fence_sender, "RELAYED_FENCES", 1)
     for tag in ("one", "two", "three"):
         await invalidate(cluster, "n1", FenceKind.TAG, tag)
     cluster.crash("n4")
     cluster.add("n4")
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert set(fences_sent(cluster)) == {("n1", "n4", 3)}
+    assert set(fences_sent(cluster)) == {("n1", "n2", 1), ("n1", "n3", 1), ("n1", "n4", 3)}
     assert len(cluster.nodes["n4"].shard.fences) == 3
 
 
 async def test_many_go_some_at_a_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(invalidations_module, "FENCES_PER_REQUEST", 2)
+    monkeypatch.setattr(fence_sender, "FENCES_PER_REQUEST", 2)
     cluster.cut_off.add("n4")
     for number in range(5):
         await invalidate(cluster, "n1", FenceKind.TAG, str(number))
@@ -260,7 +267,7 @@ async def test_a_late_fence_spares_later_writes_on_a_node_whose_clock_is_behind(
     cluster.clocks["n1"].skew_ms = 30_000
     key, invalidations = key_owned_by("n2", "n3"), cluster.nodes["n1"].invalidations
     with monkeypatch.context() as patch:
-        patch.setattr(invalidations, "_send", lambda *_: asyncio.sleep(0))
+        patch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0))
         with pytest.raises(NotReady):
             await invalidate(cluster, "n1", FenceKind.TAG, "t")
         await cluster.write("n2", key, b"later", tags=("t",))
@@ -291,13 +298,47 @@ async def test_a_node_catches_up_while_invalidations_overlap(cluster: Cluster, r
     assert held(cluster) == set()
 
 
-async def test_concurrent_invalidations_send_a_backlog_once(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(invalidations_module, "BACKLOG_FENCES", 50)
+async def test_concurrent_invalidations_send_a_backlog_once(cluster: Cluster) -> None:
     for number in range(100):
         cluster.nodes["n1"].invalidations.record(Fence(FenceKind.TAG, f"old{number}", 1))
     cluster.response_ms = 50
     await asyncio.gather(*(invalidate(cluster, "n1", FenceKind.TAG, tag) for tag in "abct"))
+    await asyncio.sleep(1)
     assert sorted(target for _, target, count in fences_sent(cluster) if count >= 100) == ["n2", "n3", "n4"]
+    assert held(cluster) == set()
+
+
+async def test_concurrent_invalidations_count_their_own_entries(cluster: Cluster) -> None:
+    await cluster.execute("n1", *(Set(key, b"v", tags=("few",)) for key in KEYS[:10]))
+    cluster.nodes["n1"].invalidations.record(
+        Fence(FenceKind.PREFIX, "user:39", cluster.nodes["n1"].shard.next_version())
+    )
+    done = await asyncio.gather(*(invalidate(cluster, "n1", FenceKind.TAG, tag) for tag in ("none", "few")))
+    assert [each.removed for each in done] == [0, 10]
+
+
+async def test_a_tag_does_not_wait_for_the_sweep_of_a_prefix(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster.nodes["n2"].sweeps, "remove", lambda *_: asyncio.sleep(0.2, 0))
+    slow = asyncio.create_task(invalidate(cluster, "n1", FenceKind.PREFIX, "other:"))
+    await asyncio.sleep(0.05)
+    monkeypatch.undo()
+    async with asyncio.timeout(0.05):
+        await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    await slow
+
+
+@pytest.mark.parametrize("later", [5, 20])
+async def test_an_excluded_node_misses_more_fences_than_the_table_holds(
+    monkeypatch: pytest.MonkeyPatch, later: int
+) -> None:
+    monkeypatch.setattr("cacheservice.node.shard.tombstones.MAX_FENCE_BYTES", 4 * FENCE_BYTES)
+    monkeypatch.setattr(fence_sender, "FENCES_PER_REQUEST", 2)
+    cluster = await Cluster().start()
+    await cluster.execute("n1", *(Set(key, b"v", tags=("t",)) for key in KEYS))
+    await cluster.exclude("n2")
+    for tag in ("t", *map(str, range(later))):
+        await invalidate(cluster, "n1", FenceKind.TAG, tag)
+    await cluster.heal()
     assert held(cluster) == set()

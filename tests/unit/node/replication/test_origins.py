@@ -211,14 +211,14 @@ async def test_a_failed_invalidation_spares_a_later_edit(
 
     with monkeypatch.context() as patch:
         patch.setattr(failing._transport, "next_version", announce_slowly)
-        patch.setattr(failing, "_send", lambda *_: asyncio.sleep(0))
+        patch.setattr(failing.sender, "_request", lambda *_: asyncio.sleep(0))
         with pytest.raises(NotReady):
             await failing.invalidate(FenceKind.TAG, "t", 1_000)
         if meanwhile == "overflow":
             with suppress(NotReady):
                 other.next_version(0, 100, [Fence(FenceKind.TAG, "other", 0)] * (MAX_ANNOUNCED + 1))
         await cluster.one("n1", Increment(KEY))
-    await cluster.until(lambda: not failing.lacking())
+    await cluster.until(lambda: not any(each.fences for each in failing.sender._backlogs.values()))
     assert len(cluster.holders(KEY)) == 3
     assert await cluster.values("n1", [KEY]) == [b"1000001"]
 
@@ -227,7 +227,7 @@ async def test_a_fence_that_outlasts_its_announcement_is_not_acknowledged(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invalidations = cluster.nodes["n1"].invalidations
-    monkeypatch.setattr(invalidations, "_send", lambda *_: asyncio.sleep(0.95, 0))
+    monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.95, 0))
     with pytest.raises(NotReady):
         await invalidations.invalidate(FenceKind.TAG, "t", 1_000)
 
@@ -271,7 +271,7 @@ async def test_invalidations_beyond_the_limit_wait_for_half_of_their_timeout(
 ) -> None:
     invalidations = cluster.nodes["n1"].invalidations
     monkeypatch.setattr("cacheservice.node.replication.invalidations.MAX_COORDINATED", 2)
-    monkeypatch.setattr(invalidations, "_send", lambda *_: asyncio.sleep(0.2, 0))
+    monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, 0))
     calls = (invalidations.invalidate(FenceKind.TAG, f"t{each}", 1_000) for each in range(8))
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert [isinstance(each, NotReady) for each in results] == [False] * 6 + [True] * 2
@@ -286,12 +286,3 @@ async def test_an_invalidation_without_a_quorum_announces_nothing(
     with pytest.raises(NoOwnerReachable):
         await node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
     assert not node.shard.origins.announcements.cover(KEY, ("t",), 1, node.now_ms())
-
-
-async def test_an_announcement_of_an_earlier_build_covers_all_keys(cluster: Cluster) -> None:
-    await cluster.one("n1", VALUE)
-    invalidations = cluster.nodes[WINNER].invalidations
-    version = invalidations.next_version(0, 100, [])
-    await cluster.one("n1", Increment(KEY))
-    await invalidations.apply([Fence(FenceKind.TAG, "t", version)])
-    assert WINNER not in cluster.holders(KEY)

@@ -55,7 +55,7 @@ class FencesAgainstList(RuleBasedStateMachine):
 
     @rule(fence=FENCES)
     def holds(self, fence: Fence) -> None:
-        assert self.fences.holds(fence) is (fence in self.living())
+        assert (fence in self.fences) is (fence in self.living())
 
     @rule()
     def list_them(self) -> None:

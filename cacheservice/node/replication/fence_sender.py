@@ -1,0 +1,132 @@
+"""Gets fences to the other nodes, and knows which of them still lack some.
+
+An invalidation sends only its own fences, so its count is exact and it waits for no other's sweep. All else
+that a peer may lack is in that peer's backlog, which one task sends in batches.
+
+A peer has caught up once it has what was in its backlog when the term began. Fences that a member misses
+later need not count: their invalidation is acknowledged only after another term has excluded that member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
+
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import Peers
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.shard.tombstones import Fence, Fences
+
+FENCES_PER_REQUEST = 1_000
+RELAYED_FENCES = 16_000
+"""Number of recent fences that are sent again when a member is lost."""
+
+
+class _Backlog:
+    """The fences that one process may lack, the oldest first."""
+
+    def __init__(self, fences: Iterable[Fence]) -> None:
+        self.fences = dict.fromkeys(fences)
+        self.due = len(self.fences)
+        """The process has caught up once this many have been delivered."""
+
+
+class FenceSender:
+    """Sends fences that are already in this node's table."""
+
+    def __init__(
+        self,
+        table: Fences,
+        transport: Transport,
+        peers: Peers,
+        ownership: Ownership,
+        agreement: Agreement,
+        on_gap: Callable[[], None],
+    ) -> None:
+        """`on_gap` is called if a node will never get a fence, so that all entries must be compared."""
+        self._table = table
+        self._transport = transport
+        self._peers = peers
+        self._ownership = ownership
+        self._agreement = agreement
+        self._on_gap = on_gap
+        self._backlogs: dict[tuple[str, int], _Backlog] = {}
+        """By node id and `Seat.process`."""
+
+    def processes(self) -> dict[str, int]:
+        """Returns the other nodes that hold keys, each with its `Seat.process`, or 0 without a seat."""
+        seats = self._ownership.configuration.seats
+        others = self._peers.view.active.union(seats) - {self._peers.node_id}
+        return {node_id: seats[node_id].process if node_id in seats else 0 for node_id in sorted(others)}
+
+    def term_began(self, before: Configuration) -> None:
+        """Makes the backlogs due. A lost member may have sent its latest fences to only some nodes."""
+        self._update_peers()
+        is_intact = self._ownership.configuration.keeps_members_of(before)
+        self.require([] if is_intact else self._table.latest(RELAYED_FENCES))
+
+    def require(self, fences: Sequence[Fence]) -> None:
+        """Queues fences that every node must have before it has caught up."""
+        for peer in self._backlogs:
+            self._queue(peer, fences)
+            self._backlogs[peer].due = len(self._backlogs[peer].fences)
+
+    def lacking(self) -> list[str]:
+        """Returns the nodes that have not caught up."""
+        return [node_id for (node_id, _), backlog in self._backlogs.items() if backlog.due]
+
+    async def send(self, node_ids: list[str], fences: list[Fence], timeout_ms: int) -> dict[str, int]:
+        """Returns the nodes that have confirmed the fences, each with the number of entries that it removed.
+
+        All other nodes get the fences later, even if the caller is cancelled.
+        """
+        removed: dict[str, int] = {}
+        try:
+            counts = await asyncio.gather(*(self._request(each, fences, timeout_ms) for each in node_ids))
+            removed = {each: count for each, count in zip(node_ids, counts, strict=True) if count is not None}
+            return removed
+        finally:
+            for peer in self._backlogs:
+                if peer[0] not in removed:
+                    self._queue(peer, fences)
+
+    async def send_backlogs(self, timeout_ms: int) -> None:
+        """Sends the reachable nodes what is queued now. Must be called often, by one task."""
+        self._update_peers()
+        waiting = [peer for peer, backlog in self._backlogs.items() if backlog.fences]
+        await asyncio.gather(*(self._drain(peer[0], self._backlogs[peer], timeout_ms) for peer in waiting))
+
+    def _update_peers(self) -> None:
+        """A new process starts with the whole table."""
+        peers = self.processes().items()
+        self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(self._table) for peer in peers}
+
+    def _queue(self, peer: tuple[str, int], fences: Sequence[Fence]) -> None:
+        """A backlog that grows to twice the size of the table is replaced by the table."""
+        queued = self._backlogs[peer].fences
+        queued.update(dict.fromkeys(fences))
+        if len(queued) > 2 * len(self._table) + FENCES_PER_REQUEST:
+            self._backlogs[peer] = _Backlog(self._table)
+            has_seat = peer[1] > 0
+            if has_seat and any(fence.version <= self._table.forgotten for fence in queued):
+                self._on_gap()
+
+    async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:
+        for _ in range(0, len(backlog.fences), FENCES_PER_REQUEST):
+            batch = list(islice(backlog.fences, FENCES_PER_REQUEST))
+            if node_id in self._peers.unreachable or await self._request(node_id, batch, timeout_ms) is None:
+                return
+            for fence in batch:
+                del backlog.fences[fence]
+            backlog.due = max(0, backlog.due - len(batch))
+
+    async def _request(self, node_id: str, fences: list[Fence], timeout_ms: int) -> int | None:
+        try:
+            return await self._transport.invalidate(node_id, fences, timeout_ms=timeout_ms)
+        except PeerUnreachable as failure:
+            self._peers.failed(failure, timeout_ms)
+            self._agreement.suspect(node_id)
+            return None

@@ -1,0 +1,74 @@
+"""A node gets in sync although writes, transactions and invalidations never pause."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import count
+from typing import Any
+
+import pytest
+
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Set
+from cacheservice.node.shard.sweeps import Sweeps
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from tests.simulation.test_partitions import simulate
+from tests.simulation.workload import transaction
+from tests.simulation.world import SimNode, World
+
+SWEEP_SECONDS = 0.05
+"""As on a node that is short of CPU time. Several sweeps are always running."""
+SYNC_SECONDS = 8
+
+
+async def keep_busy(world: World) -> None:
+    for number in count():
+        host, key = world.nodes[f"n{1 + number % 2}"], f"{{{number % 21}}}"
+        host.spawn(host.serve(Set(key, b"v", tags=(f"t{number + 9}",)), 2_000))
+        host.spawn(host.serve(transaction(f"INCR {key}a", f"INCR {key}b"), 2_000))
+        host.spawn(host.node.invalidations.invalidate(FenceKind.TAG, f"t{number}", 2_000))
+        await asyncio.sleep(0.01)
+
+
+@pytest.fixture(autouse=True)
+def overload(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes sweeps slow, and loses the first delivery of every third fence."""
+    remove, invalidate = Sweeps.remove, SimNode.invalidate
+
+    async def remove_slowly(*arguments: Any) -> int:
+        await asyncio.sleep(SWEEP_SECONDS)
+        return await remove(*arguments)
+
+    async def lose_some(host: SimNode, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
+        if len(fences) == 1 and int(fences[0].pattern[1:]) % 3 == 0:
+            raise PeerUnreachable(node_id, "overloaded", maybe_executed=False)
+        return await invalidate(host, node_id, fences, timeout_ms=timeout_ms)
+
+    monkeypatch.setattr(Sweeps, "remove", remove_slowly)
+    monkeypatch.setattr(SimNode, "invalidate", lose_some)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["restart", "stall", "join"])
+def test_a_node_gets_in_sync_under_sustained_load(event: str) -> None:
+    async def story(world: World) -> None:
+        world.network.max_delay_ms = 20
+        for host in world.nodes.values():
+            for number in range(1, 1_000):
+                host.node.shard.fence(Fence(FenceKind.TAG, f"o{number}", number))
+        load = asyncio.create_task(keep_busy(world))
+        await asyncio.sleep(0.5)
+        if event == "stall":
+            await world.stand_still(world.nodes["n3"], 2)
+        elif event == "restart":
+            world.crash("n3")
+            world.start("n3")
+        else:
+            world.start("n4")
+        assert not world.is_whole()
+        await world.until_whole(SYNC_SECONDS)
+        assert load.cancel()
+        assert not world.bugs
+
+    simulate(3, story)
