@@ -216,6 +216,8 @@ class Restorer:
         self._folder = folder
         self._config = config
         self._outdated: OutdatedEntries | None = None
+        self._evicted: set[str] = set()
+        """The keys that were evicted before the journal began."""
         self.intent_log: IntentLog | None = None
         """The write-intent log, once `restore` has opened it."""
         self._found = RecoveryFiles(folder) if folder else None
@@ -251,6 +253,7 @@ class Restorer:
         folder, is_restored = self._folder, False
         if folder is None:
             return False
+        node.shard.report_evictions(self._evicted.add)
         recovery = Recovery(node, self._clock, members)
         await recovery.poll()
         while self._found is not None:
@@ -305,6 +308,10 @@ class Restorer:
         outdated, self._outdated = self._outdated, None
         if outdated is not None and shard.journal is not None:
             outdated.record_in(shard.journal, shard.intents)
+            for key in self._evicted:
+                if not shard.knows(key):
+                    shard.journal.evicted(key)
+        self._evicted.clear()
 
     async def end(self, seconds: float) -> None:
         """Gives a running background restore up to `seconds` to finish, then stops it."""

@@ -19,7 +19,6 @@ from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import VoteStorage
 from cacheservice.node.cluster.configuration import Configuration, Vote
 from cacheservice.node.node import Node
-from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.persistence.blocks import (
@@ -205,9 +204,8 @@ class Snapshots:
         self._is_member = True
         intent_log = self.restorer.intent_log
         if self._folder is not None and intent_log is not None and namespaces.strictest_journal():
-            node.shard.journal = Journal(self._node_id, namespaces)
             self._journal = JournalFlusher(
-                node.shard.journal,
+                node.shard.begin_journal(),
                 self._folder,
                 intent_log,
                 self._clock,

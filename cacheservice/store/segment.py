@@ -84,11 +84,13 @@ class Segment:
         self.policy.remove(slot)
         return self._release(slot, key)
 
-    def evict(self) -> int:
+    def evict(self, on_evict: Callable[[str], None] | None = None) -> int:
         """Removes the least valuable entry, and returns its cost. There must be one."""
         slot = self.policy.victim()
         key = self.table.key(slot)
         self.policy.evict(slot, hash(key))
+        if on_evict is not None:
+            on_evict(key)
         return self._release(slot, key)
 
     def slots_with(self, prefix: str) -> list[int]:

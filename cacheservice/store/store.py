@@ -76,6 +76,8 @@ class Store:
         self.policy = policy
         self.evicts = True
         """Whether entries are evicted to make room. If not, writes beyond the limit raise NamespaceFull."""
+        self.on_evict: Callable[[str], None] | None = None
+        """Called with the key of each evicted entry. It must not use the store."""
         self.credit = 0
         """Bytes that a store without eviction may use beyond its limit, borrowed from other partitions."""
         self.stats = StoreStats()
@@ -287,6 +289,12 @@ class Store:
         if hash(key) < self.curve.below:
             self.curve.delete(key)
         return True
+
+    def evict(self, key: str) -> None:
+        """Like `drop`, but counted as an eviction. Calls `on_evict` even if there is no entry."""
+        self.stats.evictions += self.drop(key)
+        if self.on_evict is not None:
+            self.on_evict(key)
 
     def warm(self, key: str) -> None:
         """Marks the entry as used for the eviction policy, without counting a hit."""
@@ -506,7 +514,7 @@ class Store:
         while over > 0 and left and self.bytes:
             fuller = self._fuller(segment)
             for _ in range(min(left, MAX_EVICTIONS_PER_SEGMENT, fuller.count)):
-                freed = fuller.evict()
+                freed = fuller.evict(self.on_evict)
                 self.bytes -= freed
                 self._count -= 1
                 self.stats.evictions += 1

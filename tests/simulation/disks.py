@@ -14,7 +14,6 @@ from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import VoteStorage
 from cacheservice.node.cluster.configuration import FINAL, Vote
 from cacheservice.node.node import Node
-from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.persistence.blocks import (
@@ -211,7 +210,7 @@ class Disks:
         )
         self._final.discard(node_id)
         if node.shard.namespaces.strictest_journal():
-            node.shard.journal = Journal(node_id, node.shard.namespaces)
+            node.shard.begin_journal()
             self.journals.setdefault(node_id, []).append(SavedJournal(SnapshotTime.of(clock)))
         return f"restores {len(node.shard.store)} entries ({recovery.stage.name})"
 

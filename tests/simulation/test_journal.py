@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from cacheservice.errors import NotOnDisk
-from cacheservice.node.operations import Increment, IncrementResult, Set
+from cacheservice.node.operations import Increment, IncrementResult, Set, SetResult
 from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.marks import SEEDS, in_simulation
@@ -392,3 +392,38 @@ def test_journaled_keys_are_served_again_after_disks_were_too_slow_to_store_vote
             world.stop()
 
     assert isinstance(run(scenario()), IncrementResult)
+
+
+@pytest.mark.parametrize("away_seconds", [2, 20], ids=["hint", "handoff"])
+def test_an_evicted_entry_does_not_return_from_the_disk_of_a_node_that_missed_its_successor(
+    away_seconds: float,
+) -> None:
+    async def scenario() -> object:
+        world = World(0, 3, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
+        try:
+            await world.until_whole(30)
+            primary, replica = (world.nodes[name] for name in world.nodes["n1"].ring.owners("cart", 2))
+            await primary.serve(Set("cart", b"old"), TIMEOUT_MS)
+            store = primary.node.shard.store.parts[""]
+            store.limit = 0
+            store.maintain(primary.clock.now_ms())
+            store.limit = store.max_bytes
+            stall = asyncio.create_task(world.stand_still(primary, away_seconds))
+            await asyncio.sleep(away_seconds - 0.5)
+            [written] = await replica.serve(Set("cart", b"new", ttl_ms=10), TIMEOUT_MS)
+            assert isinstance(written, SetResult)
+            await stall
+            await asyncio.sleep(1)
+            await world.until_whole(30)
+            names = list(world.nodes)
+            for name in names:
+                world.crash(name)
+            world.disks.lose(replica.node_id)
+            for name in names:
+                world.start(name)
+            await world.until_whole(60)
+            return await read(world.nodes["n1"], ["cart"])
+        finally:
+            world.stop()
+
+    assert run(scenario()) == [None]

@@ -97,6 +97,14 @@ class Journal:
             self._pending.dropped[key] = version
             self._pending.size += RECORD_BYTES
 
+    def evicted(self, key: str) -> None:
+        """Records an eviction with `journal = "write"`; the write-intent log covers the other keys.
+
+        Writes, hints and handoffs see only the entries in memory, so one on the disk alone would miss them.
+        """
+        if self._namespaces.awaits_disk(key):
+            self.dropped(key, 0)
+
     def missed(self, key: str) -> None:
         """Records that a strict key has no entry, so that an expired one cannot return after a restart."""
         if self._namespaces.of(key).is_strict:

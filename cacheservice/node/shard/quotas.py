@@ -90,8 +90,7 @@ class Quotas:
             seen += sum(size for _, size in entries)
             while entries and seen - freed > seen * quota.max_bytes // held:
                 key, size = entries.pop()
-                part.drop(key)
-                part.stats.evictions += 1
+                part.evict(key)
                 self._evicted[quota.application] += 1
                 freed += size
             yield freed - before

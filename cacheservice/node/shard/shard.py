@@ -196,6 +196,18 @@ class Shard:
         self._hourly_reads = HourlyReads(clock.now_ms())
         self._traffic = Traffic(namespaces.by_name, random, clock.now_ms(), self._hot, self._hourly_reads)
 
+    def begin_journal(self) -> Journal:
+        """Records all further changes in a new `journal`, and returns it."""
+        journal = self.journal = Journal(self._node_id, self.namespaces)
+        self.report_evictions(journal.evicted)
+        return journal
+
+    def report_evictions(self, on_evict: Callable[[str], None]) -> None:
+        """Sets `Store.on_evict` for the partitions that have keys with `journal = "write"`."""
+        for name in ("", *self.namespaces.by_name):
+            if self.namespaces.awaits_disk(f"{name}:"):
+                self._part(f"{name}:").on_evict = on_evict
+
     def get(self, operation: Get) -> GetResult:
         now = self._clock.now_ms()
         packed = self.store.get(operation.key, now)
@@ -846,10 +858,10 @@ class Shard:
             return 0
         except ResourceExhausted:
             # The older entry must not be served once the newer one is acknowledged elsewhere.
-            self.store.delete(key)
             tombstones.written(key, version)
             if self.journal is not None:
                 self.journal.wrote(key, packed)
+            self._part(key).evict(key)
             self._record_intent(key)
             self.changes.key_changed(key, version)
             return 0
