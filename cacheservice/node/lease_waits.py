@@ -29,12 +29,14 @@ MARGIN_MS = 50
 class _Poll:
     """The polling of one key, shared by all callers on this node that wait for it."""
 
-    __slots__ = ("done", "latest")
+    __slots__ = ("done", "latest", "reads")
 
     def __init__(self) -> None:
         self.done: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
         """The final result; None if it is for the polling caller alone, such as the lease."""
         self.latest: Result | None = None
+        self.reads = 0
+        """Number of reads that have begun."""
 
 
 class LeaseWaits:
@@ -101,12 +103,13 @@ class LeaseWaits:
             poll = self._polls.get(read.key)
             if poll is None:
                 return await self._poll(read, deadline)
+            earlier_reads = poll.reads  # These may return a value that was removed before this caller came.
             try:
                 async with asyncio.timeout(left_ms / 1_000):
                     result = await asyncio.shield(poll.done)
             except TimeoutError:
                 return poll.latest
-            if result is not None:
+            if result is not None and poll.reads > earlier_reads:
                 return result
             latest = poll.latest
         return latest
@@ -131,6 +134,7 @@ class LeaseWaits:
             if not await self._lease_ended(read.key, min(left_ms, LONGEST_SLEEP_MS)):
                 await asyncio.sleep(min(pause_ms, left_ms) / 1_000)
                 pause_ms = min(pause_ms * BACKOFF_FACTOR, MAX_POLL_MS)
+            poll.reads += 1
             result = await self._execute(Get(read.key, lease=read.lease), max(1, left_ms) + MARGIN_MS)
             if not (isinstance(result, GetResult) and result.is_awaited):
                 return result

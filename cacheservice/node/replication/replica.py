@@ -83,7 +83,10 @@ class Replica:
         else:
             versions = self._merge(changes)
         for row, change in enumerate(changes):
-            if change.kind == CHECK and change.version < versions[row] < ownership.first_version:
+            if not versions[row] and change.version > self._shard.latest_version:
+                # The clocks differ too much to store this version, or to remember it.
+                versions[row] = self._shard.reject(change.key, self._shard.next_version())
+            elif change.kind == CHECK and change.version < versions[row] < ownership.first_version:
                 versions[row] = 0  # Asks for the whole entry, which will replace the one here.
         if journal is None or not journal.needs_sync(keys):
             return versions
@@ -246,5 +249,7 @@ def _reject_not_durable(
 
 def _skip_not_durable(journal: Journal, keys: Sequence[str], versions: list[int], failure: str) -> list[int]:
     """Lets writes succeed without this replica, but only if it will not count as in sync after a crash."""
-    versions = _reject_not_durable(journal, keys, versions, failure)
-    return [0 if each == NOT_DURABLE and journal.is_gap_recorded else each for each in versions]
+    if not journal.is_gap_recorded:
+        return _reject_not_durable(journal, keys, versions, failure)
+    skipped = journal.errors(keys, failure)
+    return [0 if row in skipped and each != NOT_DURABLE else each for row, each in enumerate(versions)]

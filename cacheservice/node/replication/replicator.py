@@ -19,7 +19,7 @@ from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import CHECK, Change, GroupMark, bytes_in
+from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark, bytes_in
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard.journal import NOT_DURABLE
@@ -358,7 +358,9 @@ class Replicator:
         write.requests = {}
         if self._ownership.is_minority:
             for change in write.original:
-                if not (change.delta or change).kind:
+                kind = (change.delta or change).kind
+                # A write that found no entry here may have been meant for one on the other side.
+                if kind == WRITE or (kind == ABSENCE and not self._shard.namespaces.awaits_disk(change.key)):
                     self.forked.add(change.key, write.began)
         if write.waits is not None:
             write.waits.end(REPLICAS)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from zlib import crc32
@@ -163,6 +163,13 @@ class Namespaces:
         if self.of(key).regions is not RegionMode.LOCAL:
             bound = 'in a namespace with regions = "local" for a counter, rate limit or lock'
             raise InvalidArgument.of("key", bound, format_key(key))
+
+    def check_same_guarantee(self, first: str, others: Iterable[str]) -> None:
+        """Raises InvalidArgument for keys whose holders may differ in spite of their common hash tag."""
+        for key in others:
+            if self.of(key).guarantee is not self.of(first).guarantee:
+                bound = "in namespaces with the same consistency and journal"
+                raise InvalidArgument.of("keys", bound, f"{format_key(first)} and {format_key(key)}")
 
     def awaits_disk(self, key: str) -> bool:
         """Whether writes of the key are acknowledged only once they are on the disk."""

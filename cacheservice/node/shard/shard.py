@@ -75,9 +75,9 @@ from cacheservice.node.shard.columns import Errors, Reads, Row
 from cacheservice.node.shard.completions import Completions, as_retried, pack_result, unpack_result
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.intents import WriteIntents
-from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.journal import NOT_DURABLE, Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
-from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.namespaces import Guarantee, Namespaces
 from cacheservice.node.shard.origins import Origins
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES, ROW_BYTES, is_pop, overflowing_positions
 from cacheservice.node.shard.settling import Settling
@@ -469,6 +469,8 @@ class Shard:
             self.settling.changed(key)
 
     def _read_collection(self, operation: ReadCollection, now: int) -> CollectionRead:
+        if operation.others:
+            self.namespaces.check_same_guarantee(operation.key, operation.others)
         result = self._collections.read(operation, now)
         if self._traffic.sampled(1, now):
             outcome = GetOutcome.HIT if result.found else GetOutcome.MISS
@@ -897,7 +899,7 @@ class Shard:
         """Returns the change that makes a replica equal to this node: entry or absence, and lease."""
         lease = self.leases.state_of(key, self._versions.next()) if self.leases.may_exist else None
         change = self.change(key)
-        if change is None:
+        if change is None or not (change.size or self.tombstones.has(key)):
             # A loaded value gets the version of its token, and must win even if it overtakes this change.
             version = version_in(lease.tokens[-1]) - 1 if lease and lease.tokens else self._versions.next()
             change = Change(key, version, None, kind=ABSENCE)
@@ -957,17 +959,19 @@ class Shard:
             if self.journal is not None:
                 self.journal.dropped(key, 0)
 
-    def reject(self, key: str, version: int) -> None:
-        """Drops the predecessor of a replicated entry that violates this node's limits.
+    def reject(self, key: str, version: int) -> int:
+        """Handles a replicated change that violates this node's limits; returns the version to respond with.
 
-        A strict entry stays, because the primary does not acknowledge a write that a replica has refused.
+        A volatile key loses its earlier entry. Other keys keep theirs, and the response fails the write.
         """
-        if self.version(key) < version and not self.namespaces.of(key).is_strict:
+        guarantee = self.namespaces.of(key).guarantee
+        if self.version(key) < version and guarantee is Guarantee.VOLATILE:
             if self.holds(key):
                 self.discard(key)
             self.tombstones.written(key, version)
             self._outdate_on_disk(key)
             self.completions.lose(key, version, self._clock.now_ms())
+        return NOT_DURABLE if guarantee is Guarantee.DURABLE else 0
 
     def term_began(self, term: int, first_version: int) -> None:
         """Makes all versions that are assigned here from now on higher than the term's `first_version`."""

@@ -83,6 +83,10 @@ class Tombstones:
         self.may_exist = bool(self._found.rows)
         return max(retained, self._found.rows.get(key, _NOTHING)[0])
 
+    def has(self, key: str) -> bool:
+        """Whether the key was deleted. During a restore, keys that were only written have a `version` too."""
+        return key in self._found.rows
+
     def forget(self, key: str) -> None:
         self._found.remove(key)
 

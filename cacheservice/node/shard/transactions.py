@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.errors import InvalidArgument, OutcomeUnknown, Postponed, ResourceExhausted, format_key
+from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
 from cacheservice.node.collections.edit import Patch, composed
 from cacheservice.node.collections.stored import expire_with_fields, ids_only_entry, start_of
 from cacheservice.node.operations import Change, Run, Success, Transaction, TransactionResult
@@ -32,7 +32,7 @@ def execute(
     Raises AnswerTooLarge if the two exceed `room` bytes, but would fit into a message of their own.
     `run` replaces `Transaction.run`.
     """
-    _check_guarantees(shard, operation)
+    shard.namespaces.check_same_guarantee(operation.key, operation.keys[1:])
     keyspace = Keyspace(shard, clock, operation)
     if operation.request_id and (recorded := _recorded(shard, operation, keyspace.now)) is not None:
         if result_bytes(operation, recorded) > room:
@@ -69,14 +69,6 @@ def _fits(shard: Shard, changes: list[Change]) -> bool:
     except ResourceExhausted:
         return False
     return True
-
-
-def _check_guarantees(shard: Shard, operation: Transaction) -> None:
-    """Refuses keys whose holders may differ in spite of their common hash tag."""
-    for key in operation.keys[1:]:
-        if shard.namespaces.of(key).guarantee is not shard.namespaces.of(operation.key).guarantee:
-            bound = "in namespaces with the same consistency and journal"
-            raise InvalidArgument.of("keys", bound, f"{format_key(operation.key)} and {format_key(key)}")
 
 
 def _recorded(shard: Shard, operation: Transaction, now: int) -> Success | None:

@@ -139,18 +139,18 @@ def _mark_groups(changes: list[Change | None], groups: list[peer_pb2.CopyGroup])
             changes[start:end] = [None] * (end - start)
 
 
-def rejected(batch: peer_pb2.Copies, changes: Sequence[Change | None]) -> list[tuple[str, int]]:
-    """Returns the key and version of each entry that was decoded as None, if these two are valid."""
+def rejected(batch: peer_pb2.Copies, changes: Sequence[Change | None]) -> dict[int, tuple[str, int]]:
+    """Returns, by position, the key and version of each entry decoded as None, if these two are valid."""
     others = dict(zip(batch.other_positions, batch.others, strict=True))
     plain = iter(zip(batch.keys, batch.versions, strict=True))
-    found: list[tuple[str, int]] = []
+    found: dict[int, tuple[str, int]] = {}
     for position, change in enumerate(changes):
         other = others.get(position)
         key, version = (
             next(plain) if other is None else (other.key, other.collection.version or other.version)
         )
         if change is None and 0 < len(key) <= MAX_KEY_BYTES and 0 < version <= decode.MAX_VERSION:
-            found.append((key, version))
+            found[position] = key, version
     return found
 
 

@@ -287,12 +287,12 @@ class PeerExchange:
     def _reject_invalid(
         self, sent: peer_pb2.Copies, changes: list[Change | None], held: MaybeDeferred[list[int]]
     ) -> MaybeDeferred[list[int]]:
-        """Rejects the invalid changes (None), and adds a 0 for each to the versions of the valid ones."""
+        """Rejects the invalid changes (None), and adds their responses to the versions of the valid ones."""
         if all(change is not None for change in changes):
             return held
-        for key, version in replication.rejected(sent, changes):
-            self._node.shard.reject(key, version)
-        return then(held, partial(_with_refused, changes))
+        rejected = replication.rejected(sent, changes).items()
+        refused = {row: self._node.shard.reject(key, version) for row, (key, version) in rejected}
+        return then(held, partial(_with_refused, changes, refused))
 
 
 def _valid(changes: list[Change | None]) -> list[Change]:
@@ -313,10 +313,12 @@ def _handoff_response(versions: list[int]) -> _Response:
     return _Response(hand_over=peer_pb2.HandOverResponse(versions=versions))
 
 
-def _with_refused(changes: Sequence[Change | None], held: Sequence[int]) -> list[int]:
-    """Returns the version of each accepted change, and 0 for each refused change."""
+def _with_refused(
+    changes: Sequence[Change | None], refused: dict[int, int], held: Sequence[int]
+) -> list[int]:
+    """Returns the version of each accepted change, and for the others their row in `refused`, or 0."""
     versions = iter(held)
-    return [0 if change is None else next(versions) for change in changes]
+    return [refused.get(row, 0) if change is None else next(versions) for row, change in enumerate(changes)]
 
 
 def _forward_response(batch: decode.Decoded, results: Sequence[Result]) -> _Response:
