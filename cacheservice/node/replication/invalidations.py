@@ -280,7 +280,8 @@ class Invalidations:
     async def apply(self, fences: Iterable[Fence]) -> int:
         """Applies tag and prefix invalidations from another node.
 
-        Returns how many of the removed entries this node is the primary of.
+        Returns how many of the removed entries this node is the primary of. Raises NotReady for a version
+        that this node's clock cannot follow, so that the sender repeats it.
         """
         removed, durable, has_known = 0, None, False
         sweeps: list[asyncio.Future[int]] = []
@@ -289,6 +290,8 @@ class Invalidations:
             if new := list(filter(self._shard.fence, together)):
                 durable = self._wait_durable(new, self._forward_timeout_ms) or durable
                 sweeps.append(self._remove(new))
+            elif together[0].version > self._shard.latest_version:
+                raise NotReady("this node's clock is too far behind to apply the invalidation")
             has_known |= new != together
             if len(sweeps) == CONCURRENT_SWEEPS:
                 removed += await sweeps.pop(0)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -19,6 +21,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.membership import PROTOCOL
+from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
@@ -28,6 +31,7 @@ from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
 from cacheservice.wire import from_status
 from tests.grpcio import from_rpc_error
 from tests.unit.server.conftest import StartNode
+from tests.unit.server.serving import address_of, started
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -324,6 +328,27 @@ async def test_a_request_of_a_peer_that_makes_no_sense_is_refused(channel: grpc.
         ),
     ):
         assert isinstance(from_status((await asked(peer, request)).error), InvalidArgument)
+
+
+@pytest.mark.parametrize(("journal", "response", "left"), [("none", 0, b""), ("write", NOT_DURABLE, b"old")])
+async def test_a_rejected_replica_drops_its_predecessor_or_fails_the_write(
+    tmp_path: Path, journal: str, response: int, left: bytes
+) -> None:
+    async with AsyncExitStack() as stack:
+        server = await started(stack, journal=journal, data_dir=tmp_path)
+        channel = await stack.enter_async_context(grpc.aio.insecure_channel(address_of(server)))
+        cache: Any = CacheServiceStub(channel)
+        version = (await cache.Set(pb.SetRequest(key="k", value=b"old"))).version + 1
+        replicate = peer_pb2.ReplicateRequest(
+            header=peer_pb2.PeerHeader(cluster_id="cacheservice", from_node="n1", to_node="n1"),
+            copies=peer_pb2.Copies(
+                keys=["a", "k"], versions=[version] * 2, values=[b"v"] * 2, ttl_ms=[0, 1 << 62]
+            ),
+        )
+        request = peer_pb2.PeerServiceExchangeRequest(replicate=replicate, term=server._node.ownership.term)
+        answer = await asked(PeerServiceStub(channel), request)
+        assert answer.replicate.versions == [version, response], answer
+        assert (await cache.Get(pb.GetRequest(key="k"))).value == left
 
 
 async def test_peers_that_mean_somebody_else_are_refused(channel: grpc.aio.Channel) -> None:
