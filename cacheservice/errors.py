@@ -45,6 +45,13 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
+INVALIDATION_KEY = "invalidation"
+"""The metadata key with the outcome of a failed attempt to invalidate. Without it, the outcome is unknown."""
+REFUSED = "refused"
+"""The attempt has made no fence."""
+APPLIED = "applied"
+"""All members have executed the attempt, and they have a quorum."""
+
 _SHOWN_CHARACTERS = 64
 
 

@@ -39,6 +39,7 @@ from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, OUTCOMES, Commands, ReadPreference, parts
 from cacheservice.client.export import ALL_KEYS, Export, Partition, export_request
+from cacheservice.client.invalidations import WAITED_FOR_REPEAT, FailedInvalidations
 from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import CachingOptions, consume_exception
@@ -200,6 +201,8 @@ class Client(Commands[Value]):
             self.collection_loads, Values(None, None), self._remove_undecodable
         )
         self._pops = Pops(self._push_back)
+        self._failed_invalidations = FailedInvalidations()
+        self._repeating: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         if self._has_telemetry:
             sdk.observe(self, Client._start_telemetry)
@@ -830,6 +833,15 @@ class Client(Commands[Value]):
                 if not response.done():  # No caller is left to notice that the node hangs.
                     response.add_done_callback(lambda _: self._avoid_if_lost(call, node.address))
             raise
+
+    def _start_repeats(self) -> None:
+        is_running = self._repeating is not None and not self._repeating.done()
+        if self._failed_invalidations and not (is_running or self._is_closed):
+            router, topology = self._router(), self._known_topology()
+            self._repeating = self._spawn(
+                self._failed_invalidations.repeat(self.nodes, topology, self._timeout, self._invalidating)
+            )
+            router.add_cleanup(self._repeating, reason=WAITED_FOR_REPEAT)
 
     def _avoid_if_lost(self, call: AbandonedCall, address: str) -> None:
         if call.is_in_flight and not self._is_closed:

@@ -29,6 +29,7 @@ from cacheservice.client.cluster.nodes import Nodes, is_inconclusive
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.collections.collection import name_of, operation_of
 from cacheservice.client.collections.list import Pops
+from cacheservice.client.invalidations import FailedInvalidations, Invalidation
 from cacheservice.client.near_cache.reads import NearReads, read_collection
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
@@ -103,6 +104,7 @@ class Commands(ABC, Generic[Value]):
     _telemetry: ClientTelemetry
     _near: NearReads | None
     _pops: Pops
+    _failed_invalidations: FailedInvalidations
     _opened: Operations | None
     """The result of `_router`, for the most frequent commands; None if they have to call it."""
     _was_partial = False
@@ -129,6 +131,9 @@ class Commands(ABC, Generic[Value]):
         self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], node: NodeStubs, timeout: float
     ) -> Any:
         """Sends one attempt of an invalidation or a message; see `AbandonedCall`."""
+
+    def _start_repeats(self) -> None:
+        """Repeats the failed invalidations in the background. A SyncClient leaves that to its Client."""
 
     def _rebind(self) -> bool:
         """Moves the client to the running event loop. Returns whether it was in another one."""
@@ -552,13 +557,14 @@ class Commands(ABC, Generic[Value]):
     async def invalidate_tag(self, tag: str, *more: str) -> Invalidated:
         """Removes all entries with any of the tags that were written before this call, on all nodes.
 
-        One call takes up to 1,000 tags, which share the round trips between the nodes.
+        One call takes up to 1,000 tags, which share the round trips between the nodes. If an invalidation
+        of strict or journaled keys ends with an unknown outcome, the client repeats it before later writes.
         """
         with self._telemetry.span("invalidate_tag"):
             tags = [checked_text("tag", each) for each in (tag, *more)]
             request = pb.InvalidateTagRequest(tags=tags) if more else pb.InvalidateTagRequest(tag=tags[0])
             return await self._invalidate(
-                lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout)
+                lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout), tags=tags
             )
 
     async def invalidate_prefix(self, prefix: str) -> Invalidated:
@@ -566,7 +572,7 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
             return await self._invalidate(
-                lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout)
+                lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout), request.prefix
             )
 
     async def flush_all(self) -> Invalidated:
@@ -586,9 +592,20 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("flush_all"):
             return await self._invalidate(flush)
 
-    async def _invalidate(self, rpc: Callable[[NodeStubs, float], Awaitable[Any]]) -> Invalidated:
-        with self._invalidating():
-            response = await self._call_irrevocable(rpc, idempotent=True)
+    async def _invalidate(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], prefix: str = "", tags: Iterable[str] = ()
+    ) -> Invalidated:
+        invalidation = Invalidation(rpc, self.nodes.time, prefix, frozenset(tags))
+        try:
+            with self._invalidating():
+                response = await self._call_irrevocable(invalidation.send, idempotent=True)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            if invalidation.needs_repeat(self._known_topology()):
+                self._failed_invalidations.add(invalidation)
+                self._start_repeats()
+            raise
         return Invalidated(response.removed, tuple(response.unreachable))
 
     async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
@@ -745,6 +762,10 @@ class Commands(ABC, Generic[Value]):
         began = self.nodes.time()
         await self._pass_barrier(began + self._timeout + extra_seconds)
         return self.nodes.time() - began
+
+    def _known_topology(self) -> cluster_pb2.Topology | None:
+        placement = self.placement
+        return None if placement is None else placement.topology
 
     def _primary(self, key: str) -> str | None:
         """Returns the address of the key's primary, or None while the ring is unknown."""

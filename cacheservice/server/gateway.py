@@ -33,7 +33,7 @@ from cacheservice.node.operations import (
     Transaction,
     TransactionResult,
 )
-from cacheservice.node.replication.invalidations import InvalidationResult
+from cacheservice.node.replication.invalidations import InvalidationResult, before_fence
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import FenceKind
@@ -291,9 +291,10 @@ class Gateway:
         self, caller: Caller, kind: FenceKind, patterns: list[str], timeout_ms: int | None
     ) -> MaybeDeferred[InvalidationResult]:
         """Removes the entries with any of the tags or prefixes from all nodes. Raises PermissionDenied."""
-        timeout = self._admit(caller, timeout_ms)
-        for pattern in patterns:
-            self._access.require(caller, "invalidate", pattern)
+        with before_fence():
+            timeout = self._admit(caller, timeout_ms)
+            for pattern in patterns:
+                self._access.require(caller, "invalidate", pattern)
         return self._in_flight(
             caller, self._coordinator.spawn(self._node.invalidations.invalidate(kind, patterns, timeout))
         )

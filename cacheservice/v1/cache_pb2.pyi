@@ -39,7 +39,8 @@ Promises under faults, for collections too (docs/consistency.md has their condit
      are all away is UNAVAILABLE.
   5. A request that its caller has given up does not take effect after a later one of that caller, whatever
      their keys. For this, a client gives each write a deadline on the node's clock, and sends no new write while
-     an abandoned one has neither got a response, nor expired, nor been revoked.
+     an abandoned one has neither got a response, nor expired, nor been revoked. It also repeats an invalidation
+     of unknown outcome first; see InvalidateTag.
 """
 
 from cacheservice.v1 import collections_pb2 as _collections_pb2

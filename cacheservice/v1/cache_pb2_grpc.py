@@ -241,6 +241,11 @@ class CacheServiceServicer(object):
     def InvalidateTag(self, request, context):
         """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
         confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
+
+        After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED or a cancellation, it may still remove entries at any later
+        time, unless ErrorInfo has the metadata `invalidation`: "refused" (this attempt removes nothing) or "applied"
+        (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
+        begun after the attempt's response or deadline, has succeeded or is "applied".
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

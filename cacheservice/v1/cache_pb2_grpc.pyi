@@ -39,7 +39,8 @@ Promises under faults, for collections too (docs/consistency.md has their condit
      are all away is UNAVAILABLE.
   5. A request that its caller has given up does not take effect after a later one of that caller, whatever
      their keys. For this, a client gives each write a deadline on the node's clock, and sends no new write while
-     an abandoned one has neither got a response, nor expired, nor been revoked.
+     an abandoned one has neither got a response, nor expired, nor been revoked. It also repeats an invalidation
+     of unknown outcome first; see InvalidateTag.
 """
 
 from cacheservice.v1 import cache_pb2 as _cache_pb2
@@ -129,6 +130,11 @@ class CacheServiceStub:
     InvalidateTag: _grpc.UnaryUnaryMultiCallable[_cache_pb2.InvalidateTagRequest, _cache_pb2.InvalidateTagResponse]
     """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
     confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
+
+    After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED or a cancellation, it may still remove entries at any later
+    time, unless ErrorInfo has the metadata `invalidation`: "refused" (this attempt removes nothing) or "applied"
+    (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
+    begun after the attempt's response or deadline, has succeeded or is "applied".
     """
     InvalidatePrefix: _grpc.UnaryUnaryMultiCallable[_cache_pb2.InvalidatePrefixRequest, _cache_pb2.InvalidatePrefixResponse]
     """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
@@ -204,6 +210,11 @@ class CacheServiceAsyncStub(CacheServiceStub):
     InvalidateTag: _aio.UnaryUnaryMultiCallable[_cache_pb2.InvalidateTagRequest, _cache_pb2.InvalidateTagResponse]  # type: ignore[assignment]
     """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
     confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
+
+    After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED or a cancellation, it may still remove entries at any later
+    time, unless ErrorInfo has the metadata `invalidation`: "refused" (this attempt removes nothing) or "applied"
+    (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
+    begun after the attempt's response or deadline, has succeeded or is "applied".
     """
     InvalidatePrefix: _aio.UnaryUnaryMultiCallable[_cache_pb2.InvalidatePrefixRequest, _cache_pb2.InvalidatePrefixResponse]  # type: ignore[assignment]
     """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
@@ -360,6 +371,11 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cache_pb2.InvalidateTagResponse, _abc.Awaitable[_cache_pb2.InvalidateTagResponse]]:
         """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
         confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
+
+        After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED or a cancellation, it may still remove entries at any later
+        time, unless ErrorInfo has the metadata `invalidation`: "refused" (this attempt removes nothing) or "applied"
+        (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
+        begun after the attempt's response or deadline, has succeeded or is "applied".
         """
 
     @_abc_1.abstractmethod

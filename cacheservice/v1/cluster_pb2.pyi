@@ -225,6 +225,7 @@ class Topology(_message.Message):
     VIRTUAL_NODES_FIELD_NUMBER: _builtins.int
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    PROTECTED_KEYS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's name; nodes of other clusters are refused."""
     ring_epoch: _builtins.int
@@ -241,6 +242,10 @@ class Topology(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """Every member that the node knows, dead and left ones included, by node id."""
 
+    @_builtins.property
+    def protected_keys(self) -> Global___ProtectedKeys:
+        """Tells which failed invalidations a client must repeat. If it is absent, any key may be protected."""
+
     def __init__(
         self,
         *,
@@ -250,14 +255,43 @@ class Topology(_message.Message):
         virtual_nodes: _builtins.int = ...,
         replication_factor: _builtins.int = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
+        protected_keys: Global___ProtectedKeys | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "members", b"members", "node_id", b"node_id", "replication_factor", b"replication_factor", "ring_epoch", b"ring_epoch", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "members", b"members", "node_id", b"node_id", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "ring_epoch", b"ring_epoch", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Topology: _TypeAlias = Topology  # noqa: Y015
+
+@_typing.final
+class ProtectedKeys(_message.Message):
+    """The keys with consistency = "strict" or journal = "write"."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BY_DEFAULT_FIELD_NUMBER: _builtins.int
+    EXCEPTIONS_FIELD_NUMBER: _builtins.int
+    by_default: _builtins.bool
+    """Whether keys are protected unless their namespace, the part before the first colon, is in `exceptions`."""
+    @_builtins.property
+    def exceptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The namespaces for which the opposite holds."""
+
+    def __init__(
+        self,
+        *,
+        by_default: _builtins.bool = ...,
+        exceptions: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_default", b"by_default", "exceptions", b"exceptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProtectedKeys: _TypeAlias = ProtectedKeys  # noqa: Y015
 
 @_typing.final
 class DescribeResponse(_message.Message):

@@ -8,7 +8,8 @@ import (
 
 // abandoned holds all later writes of a client back while an attempt that was given up may still be executed.
 type abandoned struct {
-	ended atomic.Pointer[chan struct{}] // Closed once all attempts so far have ended. Nil if they have.
+	ended   atomic.Pointer[chan struct{}] // Closed once all attempts so far have ended. Nil if they have.
+	repeats atomic.Int32                  // How many of them are invalidations that must be repeated.
 }
 
 // add blocks later writes until waitForEnd returns.
@@ -27,6 +28,9 @@ func (a *abandoned) add(waitForEnd func()) {
 // wait returns once the attempts that were abandoned before it began have ended.
 func (a *abandoned) wait(ctx context.Context) error {
 	if ended := a.ended.Load(); ended != nil && !await(ctx, *ended) {
+		if a.repeats.Load() > 0 {
+			return fmt.Errorf("cacheservice: an invalidation of unknown outcome must be repeated first: %w", ctx.Err())
+		}
 		return fmt.Errorf("cacheservice: waiting for an abandoned write to end: %w", ctx.Err())
 	}
 	return nil

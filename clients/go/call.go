@@ -4,15 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"math/rand/v2"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 	"unicode/utf8"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -210,69 +206,6 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 		}
 	}
 	return withLastError(c.interrupted(ctx), err)
-}
-
-// invalidation makes one call of an rpc that removes entries, and returns their number.
-type invalidation func(context.Context, pb.CacheServiceClient) (int, error)
-
-// invalidate runs an invalidation that may affect all keys with the prefix. It has no request id, so later writes
-// wait until each attempt has a response or has expired. An attempt outlives a cancelled caller to get that response.
-func (c *cluster) invalidate(ctx context.Context, prefix string, rpc invalidation) (removed int, err error) {
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
-	defer cancel()
-	defer c.loads.forgetPrefix(prefix)
-	if err := c.abandoned.wait(ctx); err != nil {
-		return 0, err
-	}
-	err = c.unary(ctx, prefix, 0, func(ctx context.Context, n *node) error {
-		attempt := &invalidationAttempt{done: make(chan struct{})}
-		go attempt.run(ctx, n, rpc)
-		ended := await(ctx, attempt.done)
-		if !ended || attempt.err != nil {
-			c.abandoned.add(func() {
-				<-attempt.done
-				sleep(c.life, time.Until(attempt.lostUntil))
-			})
-		}
-		if !ended {
-			return status.FromContextError(ctx.Err()).Err()
-		}
-		removed = attempt.removed
-		return attempt.err
-	})
-	return removed, err
-}
-
-type invalidationAttempt struct {
-	done      chan struct{} // The other fields may be read once it is closed.
-	removed   int
-	err       error
-	lostUntil time.Time // When it expires, if it may still be executed.
-}
-
-// run reads the node's clock, and sends the invalidation with the caller's deadline on that clock.
-func (a *invalidationAttempt) run(caller context.Context, n *node, rpc invalidation) {
-	defer close(a.done)
-	expires, _ := caller.Deadline()
-	ctx, cancel := context.WithDeadline(context.WithoutCancel(caller), expires)
-	defer cancel()
-	stub := pb.NewCacheServiceClient(n.conn)
-	deadlines := map[string]string{} // By clock: behind a load balancer, each call may reach another node.
-	a.removed, a.err = rpc(metadata.AppendToOutgoingContext(caller, "cacheservice-deadline", "unknown"), stub)
-	for a.err != nil {
-		refusal := fromStatus(status.Convert(a.err))
-		ms, noReading := strconv.ParseUint(refusal.Metadata["clock_ms"], 10, 63)
-		if noReading != nil {
-			if len(deadlines) > 0 && (isTransient(refusal) || status.Code(a.err) == codes.Canceled) {
-				a.lostUntil = expires
-			}
-			return
-		}
-		id := refusal.Metadata["clock_id"]
-		deadlines[id] = fmt.Sprintf("%s=%d", id, clock{ms, time.Now()}.at(expires))
-		header := strings.Join(slices.Collect(maps.Values(deadlines)), ",")
-		a.removed, a.err = rpc(metadata.AppendToOutgoingContext(ctx, "cacheservice-deadline", header), stub)
-	}
 }
 
 func withLastError(interruption, last error) error {

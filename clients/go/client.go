@@ -203,7 +203,7 @@ func (c *Client) InvalidateTag(ctx context.Context, tag string) (removed int, er
 	if err := checkText("tag", tag, maxTagBytes); err != nil {
 		return 0, err
 	}
-	return c.cluster.invalidate(ctx, "", func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
+	return c.cluster.invalidate(ctx, pattern{tag: tag}, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
 		response, err := stub.InvalidateTag(ctx, &pb.InvalidateTagRequest{Tag: tag})
 		return int(response.GetRemoved()), err
 	})
@@ -217,7 +217,7 @@ func (c *Client) InvalidatePrefix(ctx context.Context, prefix string) (removed i
 	if err := checkText("prefix", prefix, maxKeyBytes); err != nil {
 		return 0, err
 	}
-	return c.cluster.invalidate(ctx, prefix, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
+	return c.cluster.invalidate(ctx, pattern{prefix: prefix}, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
 		response, err := stub.InvalidatePrefix(ctx, &pb.InvalidatePrefixRequest{Prefix: prefix})
 		return int(response.GetRemoved()), err
 	})

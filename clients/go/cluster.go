@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net/url"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -31,6 +32,7 @@ type cluster struct {
 	view      atomic.Pointer[view]
 	outdated  chan *node // Requests a new topology from this node.
 	abandoned abandoned
+	repeats   sync.Map // By pattern, a function that waits for the running repeat.
 	loads     *loads
 }
 
@@ -40,6 +42,8 @@ type view struct {
 	ring  ring.Ring
 	epoch uint64
 	nodes []*node // The ring's members in their order, then the seeds and the members that are said to be dead.
+
+	protected *pb.ProtectedKeys // Nil if unknown.
 }
 
 // node is the connection to one address.
@@ -121,6 +125,7 @@ func (c *cluster) adopt(topology *pb.Topology) error {
 	if topology != nil && len(next.ring.Members) == 0 {
 		return errNotReady
 	}
+	next.protected = topology.GetProtectedKeys()
 	var addresses []string
 	for _, member := range next.ring.Members {
 		addresses = append(addresses, member.Address)

@@ -12,7 +12,7 @@ from cacheservice.clock import LOGICAL_BITS
 from cacheservice.errors import Unavailable
 from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Operation, Set
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.store import Entry
 from tests.simulation.virtual_time import run
@@ -276,8 +276,9 @@ def test_a_lease_outlasts_a_term_without_a_majority() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("timeout_ms", [1_000, 60_000], ids=["unconfirmed", "alone in its term"])
 def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, timeout_ms: int
 ) -> None:
     async def story(world: World) -> None:
         key, failing, other = key_of(world, "n2", "n3"), world.nodes["n1"], world.nodes["n2"]
@@ -289,8 +290,12 @@ def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
             return await execute(*arguments)
 
         monkeypatch.setattr(failing.node.invalidations, "_execute", execute_alone)
-        with pytest.raises(Unavailable):
-            await failing.spawn(failing.node.invalidations.invalidate(FenceKind.TAG, "t", 1_000))
+        with pytest.raises(Unavailable) as midway:
+            await failing.spawn(failing.node.invalidations.invalidate(FenceKind.TAG, "t", timeout_ms))
+        assert "invalidation" not in midway.value.metadata
+        with pytest.raises(Unavailable) as at_once:
+            await failing.spawn(failing.node.invalidations.invalidate(FenceKind.TAG, "other", 1_000))
+        assert at_once.value.metadata["invalidation"] == "refused"
         assert len(failing.node.shard.fences) == 1
         await call(world, "n2", Set("untagged", b"v"))
         await other.spawn(other.node.invalidations.invalidate(FenceKind.TAG, "t", 9_000))
@@ -299,3 +304,19 @@ def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
         assert (await call(world, "n1", Get(key))).value == b"new"
 
     simulate(5, story, Namespaces(NamespacePolicy(is_strict=True)))
+
+
+@pytest.mark.slow
+def test_an_applied_invalidation_covers_unavailable_keys_when_they_return() -> None:
+    async def story(world: World) -> None:
+        key, coordinator = key_of(world, "n2", "n3"), world.nodes["n1"]
+        await call(world, "n2", Set(key, b"old", tags=("t",)))
+        isolate(world, "n2")
+        isolate(world, "n3")
+        with pytest.raises(Unavailable, match="some keys are unavailable") as raised:
+            await coordinator.spawn(coordinator.node.invalidations.invalidate(FenceKind.TAG, "t", 60_000))
+        assert raised.value.metadata["invalidation"] == "applied"
+        await heal(world)
+        assert not (await call(world, "n2", Get(key))).value
+
+    simulate(5, story, Namespaces(NamespacePolicy(journal=JournalMode.WRITE)), has_disks=True)

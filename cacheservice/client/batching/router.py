@@ -115,6 +115,7 @@ class Router(Dispatcher):
         self.abandoned = AbandonedWrites()
         self.cleanups: dict[Future[Any], Future[Any] | None] = {}
         """The tasks that clean up after abandoned calls, each with the response to its pop, if any."""
+        self._wait_reason = _WAITED_TOO_LONG
         self._held: list[Batch] = []
         """Writes that wait for the abandoned ones, oldest first."""
         self._barriers: list[tuple[Future[Any], float]] = []
@@ -399,7 +400,7 @@ class Router(Dispatcher):
 
     def _check_waiting(self, now: float) -> None:
         """Times the waiting writes out, and revokes the slow or lost ones that they wait for."""
-        self._fail_waiting(now, DeadlineExceeded(_WAITED_TOO_LONG))
+        self._fail_waiting(now, DeadlineExceeded(self._wait_reason))
         for batch in self.cancelled_writes():
             if batch.is_deduplicated and not batch.holds_slot:
                 self.abandoned.add_batch(batch, batch.expires_at)
@@ -448,17 +449,21 @@ class Router(Dispatcher):
         call.response.add_done_callback(self._resume_writes)
         self._schedule_check()
 
-    def add_cleanup(self, cleanup: Future[Any], pop: Future[Any] | None = None) -> None:
+    def add_cleanup(self, cleanup: Future[Any], pop: Future[Any] | None = None, reason: str = "") -> None:
         """Holds later writes back until `cleanup` has ended, which must write only with UpkeepBatch.
 
         `pop` is the response to the pop that it undoes. That is cancelled if the pop is not sent.
+        `reason` is the error message of the writes that time out meanwhile.
         """
         self.cleanups[cleanup] = pop
+        self._wait_reason = reason or self._wait_reason
         cleanup.add_done_callback(self._on_cleaned_up)
         self._withdraw_pops(self._held)
 
     def _on_cleaned_up(self, cleanup: Future[Any]) -> None:
         del self.cleanups[cleanup]
+        if not self.cleanups:
+            self._wait_reason = _WAITED_TOO_LONG
         self._resume_writes()
 
     def _withdraw_pops(self, held: list[Batch]) -> None:

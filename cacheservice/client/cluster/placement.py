@@ -46,6 +46,7 @@ class Placement:
         members = list(filter(is_in_ring, topology.members))
         if not members:
             raise ValueError("the topology has no members in the ring")
+        self.topology = topology
         self.ring = ring_of(topology)
         if self.ring.epoch != topology.ring_epoch:
             raise ValueError("the node computes a different ring from the same members")

@@ -197,7 +197,7 @@ class Background:
         if previous is not None and previous._process == self._process:
             for flight, loads in zip(flights, previous._loads, strict=True):
                 flight.take_over(list(loads.values()), self._loop)
-        if any(self._loads):
+        if self._must_go_on():
             self._wake()
 
     @property
@@ -271,9 +271,13 @@ class Background:
                 thread.join()
 
     def resume(self) -> None:
-        """Starts a successor if threads are running loaders, whose leases have to be renewed."""
-        if any(self._loads) and self.reconnect is not None and (reconnect := self.reconnect()):
+        """Starts a successor if some work cannot wait for the next call."""
+        if self._must_go_on() and self.reconnect is not None and (reconnect := self.reconnect()):
             reconnect()
+
+    def _must_go_on(self) -> bool:
+        """Whether there are leases of running loaders to renew, or invalidations to repeat."""
+        return any(self._loads) or bool(self._client._failed_invalidations)
 
     def stop_soon(self) -> None:
         """Asks the background thread to stop, without waiting for it."""
@@ -300,6 +304,7 @@ class Background:
     def _begin_waiting(self) -> None:
         self._is_woken = False
         is_stopped = self._is_stopped
+        self._client._start_repeats()
         while self._waiting:
             call = self._waiting[0]
             if self._is_cancelling:
@@ -340,7 +345,7 @@ class Background:
     def _has_work(self) -> bool:
         if self._is_stopped:
             return not self._loop.is_closed()
-        if self._waiting or self._in_flight or any(self._loads) or self._keeps_thread:
+        if self._waiting or self._in_flight or self._must_go_on() or self._keeps_thread:
             return True
         return self._has_abandoned_writes() or any(
             task.get_name() != UPKEEP for task in asyncio.all_tasks(self._loop)
@@ -348,6 +353,7 @@ class Background:
 
     def _start(self, call: ThreadCall[Any]) -> asyncio.Task[Any]:
         try:
+            self._client._start_repeats()  # Its thread may have added one just now.
             if call.abandoned:
                 self._client._router().take_over(call.abandoned)
             return self._loop.create_task(call.start(self._client), context=call.context)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import logging
 import time
@@ -159,6 +160,7 @@ class SyncClient(Generic[Value]):
             if background is not None:
                 forking.close(background)
         self._commands.close()
+        self._commands._failed_invalidations.clear()
 
     def typed(self, type: TypeForm[T]) -> SyncClient[T]:  # noqa: A002
         """Returns a view of this client whose values have the given type; see `Client.typed`."""
@@ -446,15 +448,24 @@ class SyncClient(Generic[Value]):
 
     def invalidate_tag(self, tag: str, *more: str) -> Invalidated:
         """Removes all entries with any of up to 1,000 tags, on all nodes."""
-        return self._command(lambda cache: cache.invalidate_tag(tag, *more))
+        return self._invalidate(lambda cache: cache.invalidate_tag(tag, *more))
 
     def invalidate_prefix(self, prefix: str) -> Invalidated:
         """Removes all entries whose key starts with `prefix`, on all nodes."""
-        return self._command(lambda cache: cache.invalidate_prefix(prefix))
+        return self._invalidate(lambda cache: cache.invalidate_prefix(prefix))
 
     def flush_all(self) -> Invalidated:
         """Removes every entry of the cluster, for tests; see `Client.flush_all`."""
-        return self._command(lambda cache: cache.flush_all())
+        return self._invalidate(lambda cache: cache.flush_all())
+
+    def _invalidate(
+        self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
+    ) -> T:
+        try:
+            return self._command(work)
+        finally:
+            if self._commands._failed_invalidations:
+                self._begin(ThreadCall(lambda _: asyncio.sleep(0)))  # Any call starts the repeats.
 
     def scan(self, prefix: str = "", *, values: bool = False) -> SyncScan[Value]:
         """Iterates over the entries whose key starts with `prefix`; with their values if `values`."""
@@ -603,8 +614,10 @@ class SyncClient(Generic[Value]):
         return self._run(lambda cache: step(cache.read_through), is_wait=is_wait)
 
     def _needs_background(self) -> bool:
-        """Whether commands must pass the near cache, or follow a write that the background has abandoned."""
-        return self._has_near_cache or (self._background is not None and self._background.has_abandoned)
+        """Whether commands must pass the near cache, or follow a repeat or an abandoned write there."""
+        if self._has_near_cache or self._commands._failed_invalidations:
+            return True
+        return self._background is not None and self._background.has_abandoned
 
     def _command(
         self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
@@ -638,8 +651,11 @@ class SyncClient(Generic[Value]):
         with forking.gate:
             background = self._background
             if background is None or background.is_stopped:
-                client = self._new_client()
+                failed = self._commands._failed_invalidations
+                # The coordinator that has failed may be the only target.
+                client = with_members(self._new_client, self._commands.nodes.members if failed else None)
                 client.loads.circuit = self._commands.circuit
+                client._failed_invalidations = failed
                 background = Background(client, background)
                 # In this order: a signal handler may fork the process between any two lines.
                 forking.opened(background)

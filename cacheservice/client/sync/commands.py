@@ -27,6 +27,7 @@ from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.collections.collection import Pop, name_of, operation_of
 from cacheservice.client.collections.list import Pops
 from cacheservice.client.commands import Commands
+from cacheservice.client.invalidations import FailedInvalidations
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.read_through import LoadPlan, decode_hits
 from cacheservice.client.sync.driver import BlockingDriver, Result
@@ -165,6 +166,7 @@ class BlockingCommands(Commands[Value]):
         )
         self._near = None
         self._pops = Pops(self._push_back)
+        self._failed_invalidations = FailedInvalidations()
         self.circuit = CacheBreaker()
         if template._has_telemetry:
             sdk.observe(self, lambda commands, instruments: commands._telemetry.enable(instruments))

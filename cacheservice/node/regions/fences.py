@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from zlib import crc32
 
 from cacheservice.clock import Clock
-from cacheservice.errors import NotReady
+from cacheservice.errors import APPLIED, INVALIDATION_KEY, REFUSED, CacheServiceError, NotReady
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.peers import attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -53,14 +53,14 @@ class RegionFences:
     async def invalidate(self, kind: FenceKind, patterns: list[str], deadline: int) -> InvalidationResult:
         """Executes a client's invalidation here, and queues it for the other regions."""
         row_kind, here, removed = TAG if kind is FenceKind.TAG else PREFIX, self._outbox.here, 0
-        hold = self._shard.random.getrandbits(62)
+        hold, outcome = self._shard.random.getrandbits(62), REFUSED
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             term = self._members.ownership.term
             try:
                 held = [Row(row_kind, pattern, 0, 0, here, hold, 2 * left_ms) for pattern in patterns]
                 await self._broadcast(Action.HOLD, held, term, deadline)
                 result = await self._invalidations.invalidate_here(kind, patterns, self._left_ms(deadline))
-                removed += result.removed
+                removed, outcome = removed + result.removed, APPLIED
                 stamps = {pattern: self._shard.next_version() for pattern in patterns}
                 rows = [Row(row_kind, pattern, stamp, stamp, here, hold) for pattern, stamp in stamps.items()]
                 await self._broadcast(Action.SHARE, rows, term, deadline)
@@ -69,7 +69,11 @@ class RegionFences:
                 if failure.node_id != self._members.node_id:
                     self._agreement.suspect(failure.node_id)
                 await self._agreement.changed(min(RETRY_MS, self._left_ms(deadline)))
-        raise NotReady("not all nodes confirmed the invalidation in time")
+            except CacheServiceError as error:
+                if error.metadata.get(INVALIDATION_KEY) == REFUSED:  # That is true only of the last pass.
+                    error.metadata[INVALIDATION_KEY] = outcome
+                raise
+        raise NotReady("not all nodes confirmed the invalidation in time", **{INVALIDATION_KEY: outcome})
 
     async def apply(self, sent: Sequence[Row], timeout_ms: int) -> list[int]:
         """Applies another region's rows. Returns the positions of the gaps that are not repaired yet.

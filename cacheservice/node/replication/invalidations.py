@@ -8,13 +8,22 @@ See fence_sender.py for how it reaches them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
 from cacheservice.clock import Clock
-from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady
+from cacheservice.errors import (
+    APPLIED,
+    INVALIDATION_KEY,
+    REFUSED,
+    CacheServiceError,
+    DeadlineExceeded,
+    NoOwnerReachable,
+    NotReady,
+)
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
@@ -58,6 +67,17 @@ class _Announcement:
     """The announcement expires on no node before this time."""
     closed_at: int
     """It has expired on all nodes at this time. A failure must not be reported earlier."""
+
+
+@contextmanager
+def before_fence(*, is_first: bool = True) -> Iterator[None]:
+    """Marks errors as REFUSED, so that clients need not repeat the call; unless an earlier pass has run."""
+    try:
+        yield
+    except CacheServiceError as error:
+        if is_first:
+            error.metadata[INVALIDATION_KEY] = REFUSED
+        raise
 
 
 class Invalidations:
@@ -148,7 +168,8 @@ class Invalidations:
     async def _invalidate(
         self, kind: FenceKind, patterns: list[str], timeout_ms: int, deadline: int
     ) -> InvalidationResult:
-        await self._admit(len(patterns), timeout_ms // 2)
+        with before_fence():
+            await self._admit(len(patterns), timeout_ms // 2)
         try:
             return await self._coordinate(kind, patterns, deadline, deadline - timeout_ms // 10)
         finally:
@@ -169,19 +190,22 @@ class Invalidations:
     async def _coordinate(
         self, kind: FenceKind, patterns: list[str], deadline: int, give_up_at: int
     ) -> InvalidationResult:
-        removed = 0
+        removed, is_first = 0, True
         while self._clock.now_ms() < give_up_at:
-            announcement = await self._announce(kind, patterns, deadline, give_up_at)
+            with before_fence(is_first=is_first):
+                announcement = await self._announce(kind, patterns, deadline, give_up_at)
+                self._require_quorums(announcement.fences)
             if announcement.closed_at <= deadline and self._clock.now_ms() < announcement.open_until:
                 result, is_complete = await self._execute(announcement, deadline, give_up_at)
-                removed += result.removed
+                removed, is_first = removed + result.removed, False
                 if is_complete:
                     return InvalidationResult(removed, result.unreachable)
             else:
                 await asyncio.sleep(0.001)  # With a millisecond left, no announcement is long enough.
-        if self._clock.now_ms() >= deadline:
-            raise DeadlineExceeded("the deadline passed before the invalidation was complete")
-        raise NotReady("not all nodes confirmed the invalidation in time")
+        with before_fence(is_first=is_first):
+            if self._clock.now_ms() >= deadline:
+                raise DeadlineExceeded("the deadline passed before the invalidation was complete")
+            raise NotReady("not all nodes confirmed the invalidation in time")
 
     async def _announce(
         self, kind: FenceKind, patterns: list[str], deadline: int, give_up_at: int
@@ -235,9 +259,12 @@ class Invalidations:
         is_complete = self._clock.now_ms() < announcement.open_until and self._has_reached_all(announcement)
         removed = await sweep + sum(remote.values())
         if any(map(self._ownership.configuration.refuses_keys, covered)):
+            # A coordinator that is cut off gets here too, as the only member of its own term.
+            is_applied = is_complete and all(map(self._ownership.configuration.has_quorum, covered))
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
             raise NoOwnerReachable(
-                "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry"
+                "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry",
+                **({INVALIDATION_KEY: APPLIED} if is_applied else {}),
             )
         unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
         if durable is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cacheservice.errors import NotReady
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
+from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.rpc.server import Context
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import gossip as gossip_codec
@@ -50,7 +51,18 @@ class ClusterServicer:
             members=[
                 gossip_codec.member_to_proto(member, self._reason(member)) for member in self._gossip.members
             ],
+            protected_keys=self._protected_keys(),
         )
+
+    def _protected_keys(self) -> pb.ProtectedKeys:
+        namespaces = self._node.shard.namespaces
+        by_default = namespaces.default.guarantee is not Guarantee.VOLATILE
+        exceptions = [
+            name
+            for name, policy in namespaces.by_name.items()
+            if (policy.guarantee is not Guarantee.VOLATILE) != by_default
+        ]
+        return pb.ProtectedKeys(by_default=by_default, exceptions=sorted(exceptions))
 
     def _reason(self, member: Member) -> str:
         """Returns gossip's reason for the member's state, and whether the member is excluded."""

@@ -413,7 +413,9 @@ type Topology struct {
 	// How many nodes hold each entry now; at most one in each failure domain does.
 	ReplicationFactor uint32 `protobuf:"varint,5,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
 	// Every member that the node knows, dead and left ones included, by node id.
-	Members       []*Member `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
+	Members []*Member `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
+	// Tells which failed invalidations a client must repeat. If it is absent, any key may be protected.
+	ProtectedKeys *ProtectedKeys `protobuf:"bytes,7,opt,name=protected_keys,json=protectedKeys,proto3" json:"protected_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -490,6 +492,68 @@ func (x *Topology) GetMembers() []*Member {
 	return nil
 }
 
+func (x *Topology) GetProtectedKeys() *ProtectedKeys {
+	if x != nil {
+		return x.ProtectedKeys
+	}
+	return nil
+}
+
+// The keys with consistency = "strict" or journal = "write".
+type ProtectedKeys struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether keys are protected unless their namespace, the part before the first colon, is in `exceptions`.
+	ByDefault bool `protobuf:"varint,1,opt,name=by_default,json=byDefault,proto3" json:"by_default,omitempty"`
+	// The namespaces for which the opposite holds.
+	Exceptions    []string `protobuf:"bytes,2,rep,name=exceptions,proto3" json:"exceptions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProtectedKeys) Reset() {
+	*x = ProtectedKeys{}
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProtectedKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProtectedKeys) ProtoMessage() {}
+
+func (x *ProtectedKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProtectedKeys.ProtoReflect.Descriptor instead.
+func (*ProtectedKeys) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ProtectedKeys) GetByDefault() bool {
+	if x != nil {
+		return x.ByDefault
+	}
+	return false
+}
+
+func (x *ProtectedKeys) GetExceptions() []string {
+	if x != nil {
+		return x.Exceptions
+	}
+	return nil
+}
+
 // The view.
 type DescribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -503,7 +567,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -515,7 +579,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -528,7 +592,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DescribeResponse) GetTopology() *Topology {
@@ -554,7 +618,7 @@ type WatchTopologyRequest struct {
 
 func (x *WatchTopologyRequest) Reset() {
 	*x = WatchTopologyRequest{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -566,7 +630,7 @@ func (x *WatchTopologyRequest) String() string {
 func (*WatchTopologyRequest) ProtoMessage() {}
 
 func (x *WatchTopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -579,7 +643,7 @@ func (x *WatchTopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTopologyRequest.ProtoReflect.Descriptor instead.
 func (*WatchTopologyRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{4}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{5}
 }
 
 // The view after a change, whole.
@@ -595,7 +659,7 @@ type WatchTopologyResponse struct {
 
 func (x *WatchTopologyResponse) Reset() {
 	*x = WatchTopologyResponse{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -607,7 +671,7 @@ func (x *WatchTopologyResponse) String() string {
 func (*WatchTopologyResponse) ProtoMessage() {}
 
 func (x *WatchTopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -620,7 +684,7 @@ func (x *WatchTopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTopologyResponse.ProtoReflect.Descriptor instead.
 func (*WatchTopologyResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{5}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *WatchTopologyResponse) GetTopology() *Topology {
@@ -662,7 +726,7 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\bprotocol\x18\x0f \x01(\rR\bprotocol\x12\x1a\n" +
 	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12\x1a\n" +
 	"\boutlived\x18\x11 \x03(\x06R\boutlived\x12'\n" +
-	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\"\xe8\x01\n" +
+	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\"\xaf\x02\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +
@@ -671,7 +735,14 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\anode_id\x18\x03 \x01(\tR\x06nodeId\x12#\n" +
 	"\rvirtual_nodes\x18\x04 \x01(\rR\fvirtualNodes\x12-\n" +
 	"\x12replication_factor\x18\x05 \x01(\rR\x11replicationFactor\x121\n" +
-	"\amembers\x18\x06 \x03(\v2\x17.cacheservice.v1.MemberR\amembers\"h\n" +
+	"\amembers\x18\x06 \x03(\v2\x17.cacheservice.v1.MemberR\amembers\x12E\n" +
+	"\x0eprotected_keys\x18\a \x01(\v2\x1e.cacheservice.v1.ProtectedKeysR\rprotectedKeys\"N\n" +
+	"\rProtectedKeys\x12\x1d\n" +
+	"\n" +
+	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +
+	"\n" +
+	"exceptions\x18\x02 \x03(\tR\n" +
+	"exceptions\"h\n" +
 	"\x10DescribeResponse\x125\n" +
 	"\btopology\x18\x01 \x01(\v2\x19.cacheservice.v1.TopologyR\btopology\x12\x1d\n" +
 	"\n" +
@@ -714,32 +785,34 @@ func file_cacheservice_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_cacheservice_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_cacheservice_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_cacheservice_v1_cluster_proto_goTypes = []any{
 	(MemberState)(0),              // 0: cacheservice.v1.MemberState
 	(MemberPhase)(0),              // 1: cacheservice.v1.MemberPhase
 	(*DescribeRequest)(nil),       // 2: cacheservice.v1.DescribeRequest
 	(*Member)(nil),                // 3: cacheservice.v1.Member
 	(*Topology)(nil),              // 4: cacheservice.v1.Topology
-	(*DescribeResponse)(nil),      // 5: cacheservice.v1.DescribeResponse
-	(*WatchTopologyRequest)(nil),  // 6: cacheservice.v1.WatchTopologyRequest
-	(*WatchTopologyResponse)(nil), // 7: cacheservice.v1.WatchTopologyResponse
+	(*ProtectedKeys)(nil),         // 5: cacheservice.v1.ProtectedKeys
+	(*DescribeResponse)(nil),      // 6: cacheservice.v1.DescribeResponse
+	(*WatchTopologyRequest)(nil),  // 7: cacheservice.v1.WatchTopologyRequest
+	(*WatchTopologyResponse)(nil), // 8: cacheservice.v1.WatchTopologyResponse
 }
 var file_cacheservice_v1_cluster_proto_depIdxs = []int32{
 	0, // 0: cacheservice.v1.Member.state:type_name -> cacheservice.v1.MemberState
 	1, // 1: cacheservice.v1.Member.phase:type_name -> cacheservice.v1.MemberPhase
 	3, // 2: cacheservice.v1.Topology.members:type_name -> cacheservice.v1.Member
-	4, // 3: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
-	4, // 4: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
-	2, // 5: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
-	6, // 6: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
-	5, // 7: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
-	7, // 8: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
-	7, // [7:9] is the sub-list for method output_type
-	5, // [5:7] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	5, // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.ProtectedKeys
+	4, // 4: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
+	4, // 5: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
+	2, // 6: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
+	7, // 7: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
+	6, // 8: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
+	8, // 9: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
+	8, // [8:10] is the sub-list for method output_type
+	6, // [6:8] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cluster_proto_init() }
@@ -753,7 +826,7 @@ func file_cacheservice_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cluster_proto_rawDesc), len(file_cacheservice_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -35,13 +35,14 @@ export type Invoke<T> = (
   metadata: grpc.Metadata,
   options: { deadline: number },
   callback: (error: grpc.ServiceError | null, response: T) => void,
-) => void;
+) => grpc.ClientUnaryCall | void;
 
 export type Request =
   | { kind: "get" | "lease" }
   | { kind: "set"; value: Buffer; ttlMs: number; staleMs: number }
   | { kind: "operation"; operation: pb.KeyOperation }
-  | { kind: "unary"; invoke: Invoke<unknown> };
+  /** Invalidations with the same `name` remove the same entries. */
+  | { kind: "unary"; invoke: Invoke<unknown>; name?: string };
 
 export enum Effect {
   /** Changes no entry. */
@@ -75,6 +76,9 @@ export class Call {
   inFlightUntil = 0;
   /** When all attempts whose connection broke have expired. */
   lostUntil = 0;
+  /** Whether an attempt to invalidate may have left a fence on only some nodes. */
+  mayHaveFence = false;
+  awaitsRepeat = false;
 
   constructor(
     readonly key: string,
@@ -98,7 +102,7 @@ export class Call {
 
   /** Whether a node may still execute one of the attempts. */
   isLive(now: number): boolean {
-    return now < this.inFlightUntil || now < this.lostUntil;
+    return this.awaitsRepeat || now < this.inFlightUntil || now < this.lostUntil;
   }
 
   /** Returns when an attempt that starts now expires. Nodes remember a retry for 10 seconds, so none lasts longer. */

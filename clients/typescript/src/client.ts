@@ -190,7 +190,7 @@ export class Cache<T = unknown> {
   invalidateTag(tag: string, options: CallOptions = {}): Promise<number> {
     return this.#call("invalidate_tag", options, (scope) => {
       check.tag(tag);
-      return this.#invalidate("", scope, (stub, ...rest) => stub.invalidateTag({ tag, tags: [] }, ...rest));
+      return this.#invalidate("", tag, scope, (stub, ...rest) => stub.invalidateTag({ tag, tags: [] }, ...rest));
     });
   }
 
@@ -198,7 +198,7 @@ export class Cache<T = unknown> {
   invalidatePrefix(prefix: string, options: CallOptions = {}): Promise<number> {
     return this.#call("invalidate_prefix", options, (scope) => {
       check.text("prefix", prefix);
-      return this.#invalidate(prefix, scope, (stub, ...rest) => stub.invalidatePrefix({ prefix }, ...rest));
+      return this.#invalidate(prefix, "", scope, (stub, ...rest) => stub.invalidatePrefix({ prefix }, ...rest));
     });
   }
 
@@ -281,8 +281,10 @@ export class Cache<T = unknown> {
     return result[kind]!;
   }
 
-  async #invalidate(prefix: string, scope: Scope, invoke: Invoke<{ removed: bigint }>): Promise<number> {
-    return Number((await this.core.router.unary(prefix, Effect.Invalidation, scope, invoke)).removed);
+  async #invalidate(prefix: string, tag: string, scope: Scope, invoke: Invoke<{ removed: bigint }>): Promise<number> {
+    const request = { kind: "unary", invoke, name: JSON.stringify([prefix, tag]) } as const;
+    const response = await this.core.router.submit<{ removed: bigint }>(prefix, request, Effect.Invalidation, scope);
+    return Number(response.removed);
   }
 
   #lock(key: string, options: LockOptions, wait: boolean): Promise<Lock | undefined> {

@@ -74,6 +74,14 @@ export class Cluster {
     return best[Math.floor(Math.random() * best.length)];
   }
 
+  /** Whether a key with the prefix may be strict or journaled. */
+  mayProtect(prefix: string): boolean {
+    const keys = this.#topology?.protectedKeys;
+    if (!keys) return true;
+    if (prefix.includes(":")) return keys.byDefault !== keys.exceptions.includes(prefix.split(":", 1)[0]);
+    return keys.byDefault || keys.exceptions.some((name) => name.startsWith(prefix));
+  }
+
   /** Returns a generated client on the channel of another one. */
   stub<S>(service: Service<S>, other: grpc.Client): S {
     const options = { channelOverride: other.getChannel(), interceptors: [this.#addHeaders] };

@@ -7,7 +7,7 @@ import { Effect, type Call, type Invoke } from "./call.js";
 import { NodeClock } from "./clock.js";
 import { DeadlineExceededError, UnauthenticatedError, UnavailableError, type CacheError } from "./errors.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
-import { CUT_OFF, fromCall, fromStatus, INCONCLUSIVE } from "./status.js";
+import { CUT_OFF, fromCall, fromStatus, INCONCLUSIVE, isTransient } from "./status.js";
 import { decodeResponse } from "./wire.js";
 
 const MAX_MESSAGE_CALLS = 1000;
@@ -47,7 +47,7 @@ export class Connection {
   #clock?: NodeClock;
   /** The clocks for unary calls by their ids, since a load balancer may pass each call to another node. */
   readonly #unaryClocks = new Map<string, NodeClock>();
-  #unaryCalls = 0;
+  readonly #unaryCalls = new Set<{ rpc?: grpc.ClientUnaryCall | void }>();
   readonly #queue: Call[] = [];
   readonly #inFlight = new Map<number, Batch>();
   #bytesInFlight = 0;
@@ -80,7 +80,8 @@ export class Connection {
   }
 
   get isIdle(): boolean {
-    return !this.#unaryCalls && !this.#queue.length && [...this.#inFlight.values()].every((batch) => batch.isExpired);
+    if (this.#unaryCalls.size || this.#queue.length) return false;
+    return [...this.#inFlight.values()].every((batch) => batch.isExpired);
   }
 
   get #isFull(): boolean {
@@ -112,6 +113,7 @@ export class Connection {
   close(): void {
     clearTimeout(this.#reopening);
     this.#cancelStream();
+    for (const { rpc } of this.#unaryCalls) if (rpc) rpc.cancel();
     this.stub.close();
   }
 
@@ -232,11 +234,16 @@ export class Connection {
       const deadlines = Array.from(this.#unaryClocks, ([id, clock]) => `${id}=${clock.deadline(expiresAt)}`);
       metadata.set("cacheservice-deadline", deadlines.join() || "unknown");
     }
-    this.#unaryCalls++;
-    invoke(this.stub, metadata, { deadline: Date.now() + Math.ceil(expiresAt - now) }, (status, response) => {
-      this.#unaryCalls--;
+    const mayFence = call.effect === Effect.Invalidation && this.#unaryClocks.size > 0;
+    const options = { deadline: Date.now() + Math.ceil(expiresAt - now) };
+    const attempt: { rpc?: grpc.ClientUnaryCall | void } = {};
+    this.#unaryCalls.add(attempt);
+    attempt.rpc = invoke(this.stub, metadata, options, (status, response) => {
+      this.#unaryCalls.delete(attempt);
       if (!status) return this.#succeed(call, response);
       const error = fromCall(this.address, status);
+      const outcome = error.metadata.invalidation;
+      if (mayFence && isTransient(error) && outcome !== "refused") call.mayHaveFence = outcome !== "applied";
       const maybeExecuted = INCONCLUSIVE.has(error.reason);
       // An old reading shortens every deadline, so it may be the cause of a timeout.
       if (maybeExecuted || this.#unaryClocks.size >= MAX_CLOCKS) this.#unaryClocks.clear();
@@ -252,6 +259,7 @@ export class Connection {
 
   #succeed(call: Call, result: unknown): void {
     call.inFlightUntil = 0;
+    call.mayHaveFence = false;
     this.listener.onResult(call, result);
   }
 

@@ -7,6 +7,7 @@ import { Cluster, type ClusterSettings } from "./cluster.js";
 import type { Connection, Listener } from "./connection.js";
 import * as errors from "./errors.js";
 import type * as pb from "./generated/cacheservice/v1/cache.js";
+import { Repeat, Repeats } from "./repeats.js";
 import { isOutage, RETRYABLE } from "./status.js";
 
 /** The interval at which deadlines are checked while there are calls. It saves a timer for each call. */
@@ -25,6 +26,7 @@ export class Router implements Listener {
   /** Learns of each write and invalidation when it begins, even if it then fails. */
   onWrite?: (key: string, effect: Effect) => void;
   readonly #abandoned = new AbandonedWrites();
+  readonly #repeats: Repeats;
   /** Calls that wait for a connection, an abandoned write, or their next round. */
   readonly #waiting: Call[] = [];
   #pendingBytes = 0;
@@ -35,6 +37,7 @@ export class Router implements Listener {
 
   constructor(private readonly settings: RouterSettings) {
     this.cluster = new Cluster(settings, this);
+    this.#repeats = new Repeats(this.cluster, settings);
   }
 
   /** Executes a request. `T` is the type that `Batch.results` has for its kind. */
@@ -94,6 +97,7 @@ export class Router implements Listener {
   }
 
   onResult(call: Call, result: unknown): void {
+    if (call instanceof Repeat) return call.resolve(result);
     if (call.isSettled) this.#scheduleCheck(); // Later writes may be waiting for it.
     // The record of a successful retry stops the earlier attempts. Invalidations leave no record.
     if (call.effect !== Effect.Invalidation) call.lostUntil = 0;
@@ -102,6 +106,7 @@ export class Router implements Listener {
   }
 
   onFailure(call: Call, connection: Connection, error: errors.CacheError): void {
+    if (call instanceof Repeat) return call.reject(error);
     const isResend = error.metadata.resend || error.metadata.clock_id || error.reason === "ANSWER_TOO_LARGE";
     if (!isResend) {
       if (!RETRYABLE.has(error.reason) && !(call.isInDoubt && error.reason === "OVERLOADED")) {
@@ -153,6 +158,7 @@ export class Router implements Listener {
   readonly #check = (due: number): void => {
     this.#nextCheck = undefined;
     this.cluster.expire(due);
+    this.#repeats.start(due);
     this.#abandoned.expire(due);
     this.#routeWaiting(performance.now());
     if (this.#pendingBytes || !this.#abandoned.isEmpty) return;
@@ -161,7 +167,9 @@ export class Router implements Listener {
   };
 
   #timeOut(call: Call): void {
-    const message = `the call could not be sent within ${this.settings.timeoutMs} ms`;
+    const isHeldBack = !this.#repeats.isEmpty && this.#abandoned.blocks(call);
+    const why = isHeldBack ? ", because an invalidation of unknown outcome must be repeated first" : "";
+    const message = `the call could not be sent within ${this.settings.timeoutMs} ms${why}`;
     const error = call.error ?? new errors.DeadlineExceededError(message);
     if (!this.cluster.connections.some((each) => each.isResponsive)) this.outage = error;
     this.#fail(call, error);
@@ -183,7 +191,8 @@ export class Router implements Listener {
     if (call.isSettled) return;
     call.isSettled = true;
     call.unsubscribe?.();
-    if (call.effect !== Effect.None && (call.inFlightUntil || call.lostUntil)) this.#abandoned.add(call);
+    if (call.effect === Effect.Invalidation) this.#repeats.add(call);
+    if (call.effect !== Effect.None && call.isLive(0)) this.#abandoned.add(call);
     this.#pendingBytes -= call.bytes;
     if (!this.#pendingBytes) this.#onDrained?.();
   }

@@ -22,6 +22,11 @@ export const CUT_OFF = new Set(["NOT_READY", "NO_OWNER_REACHABLE"]);
 /** The reasons after which another node may succeed. */
 export const RETRYABLE = new Set([...INCONCLUSIVE, ...CUT_OFF, "WRONG_OWNER"]);
 
+/** Whether the same request may succeed later. */
+export function isTransient(error: errors.CacheError): boolean {
+  return error instanceof errors.UnavailableError || ["DEADLINE_EXCEEDED", "OVERLOADED"].includes(error.reason);
+}
+
 /** Whether the error lies with the cluster's present state, and not with the request. */
 export function isOutage(error: unknown): error is errors.CacheError {
   return (

@@ -70,6 +70,12 @@ export interface Topology {
   virtualNodes: number;
   replicationFactor: number;
   members: Member[];
+  protectedKeys: ProtectedKeys | undefined;
+}
+
+export interface ProtectedKeys {
+  byDefault: boolean;
+  exceptions: string[];
 }
 
 export interface DescribeResponse {
@@ -443,7 +449,15 @@ export const Member: MessageFns<Member> = {
 };
 
 function createBaseTopology(): Topology {
-  return { clusterId: "", ringEpoch: 0n, nodeId: "", virtualNodes: 0, replicationFactor: 0, members: [] };
+  return {
+    clusterId: "",
+    ringEpoch: 0n,
+    nodeId: "",
+    virtualNodes: 0,
+    replicationFactor: 0,
+    members: [],
+    protectedKeys: undefined,
+  };
 }
 
 export const Topology: MessageFns<Topology> = {
@@ -468,6 +482,9 @@ export const Topology: MessageFns<Topology> = {
     }
     for (const v of message.members) {
       Member.encode(v!, writer.uint32(50).fork()).join();
+    }
+    if (message.protectedKeys !== undefined) {
+      ProtectedKeys.encode(message.protectedKeys, writer.uint32(58).fork()).join();
     }
     return writer;
   },
@@ -533,6 +550,14 @@ export const Topology: MessageFns<Topology> = {
             message.members.push(Member.decode(reader, reader.uint32()));
             continue;
           }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.protectedKeys = ProtectedKeys.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -556,6 +581,76 @@ export const Topology: MessageFns<Topology> = {
     message.virtualNodes = object.virtualNodes ?? 0;
     message.replicationFactor = object.replicationFactor ?? 0;
     message.members = object.members?.map((e) => Member.fromPartial(e)) || [];
+    message.protectedKeys = (object.protectedKeys !== undefined && object.protectedKeys !== null)
+      ? ProtectedKeys.fromPartial(object.protectedKeys)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseProtectedKeys(): ProtectedKeys {
+  return { byDefault: false, exceptions: [] };
+}
+
+export const ProtectedKeys: MessageFns<ProtectedKeys> = {
+  encode(message: ProtectedKeys, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.byDefault !== false) {
+      writer.uint32(8).bool(message.byDefault);
+    }
+    for (const v of message.exceptions) {
+      writer.uint32(18).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ProtectedKeys {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseProtectedKeys();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.byDefault = reader.bool();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.exceptions.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ProtectedKeys>): ProtectedKeys {
+    return ProtectedKeys.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ProtectedKeys>): ProtectedKeys {
+    const message = createBaseProtectedKeys();
+    message.byDefault = object.byDefault ?? false;
+    message.exceptions = object.exceptions?.map((e) => e) || [];
     return message;
   },
 };

@@ -1,0 +1,146 @@
+"""Repeats invalidations of unknown outcome, while the client's later writes wait.
+
+A coordinator that fails midway may be the only node with the fence, and spread it when it returns. A repeat
+leaves that fence nothing to remove. See "Failed invalidations" in docs/design/replication.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any
+
+from cacheservice.client.cluster.channel import Backoff, NodeStubs
+from cacheservice.client.cluster.nodes import NO_RESPONSE, Nodes
+from cacheservice.errors import (
+    APPLIED,
+    INVALIDATION_KEY,
+    REFUSED,
+    CacheServiceError,
+    DeadlineExceeded,
+    Overloaded,
+    Unavailable,
+)
+from cacheservice.rpc.channel import CallFailed
+from cacheservice.v1.cluster_pb2 import Topology
+from cacheservice.wire import from_call
+
+WAITED_FOR_REPEAT = "not sent, because an invalidation of unknown outcome must be repeated first"
+_MIN_ATTEMPT_SECONDS = 1.0
+_MAX_ATTEMPT_SECONDS = 60.0
+_POLL_SECONDS = 0.005
+_TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class Invalidation:
+    """One invalidation through all its attempts, which are made one at a time."""
+
+    rpc: Callable[[NodeStubs, float], Awaitable[Any]]
+    time: Callable[[], float]
+    prefix: str
+    tags: frozenset[str]
+    is_in_doubt: bool = False
+    """Whether an attempt may have left a fence on only some nodes."""
+    live_until: float = 0
+    """The time at which all attempts without a response have expired."""
+
+    async def send(self, node: NodeStubs, timeout: float) -> Any:
+        """Makes an attempt, and records its outcome."""
+        was_in_doubt, live_until = self.is_in_doubt, self.live_until
+        self.is_in_doubt, self.live_until = True, max(live_until, self.time() + timeout)
+        try:
+            response = await self.rpc(node, timeout)
+        except CallFailed as failure:
+            error = from_call(*failure.status)
+            may_have_begun = failure.maybe_executed and isinstance(error, _TRANSIENT)
+            outcome = error.metadata.get(INVALIDATION_KEY) if may_have_begun else REFUSED
+            self.is_in_doubt = was_in_doubt if outcome == REFUSED else outcome != APPLIED
+            if outcome or type(error) not in NO_RESPONSE:
+                self.live_until = live_until
+            raise
+        self.is_in_doubt, self.live_until = False, live_until
+        return response
+
+    def needs_repeat(self, topology: Topology | None) -> bool:
+        """Whether it is in doubt and may cover strict or journaled keys. Others may be evicted anyway."""
+        if not self.is_in_doubt or topology is None or not topology.HasField("protected_keys"):
+            return self.is_in_doubt
+        keys = topology.protected_keys
+        namespace, colon, _ = self.prefix.partition(":")
+        if colon:
+            return keys.by_default != (namespace in keys.exceptions)
+        return keys.by_default or any(name.startswith(self.prefix) for name in keys.exceptions)
+
+    async def until_ended(self) -> None:
+        """Waits until no attempt can still choose a higher version than a repeat would."""
+        while self.is_in_doubt and self.time() < self.live_until:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+class FailedInvalidations:
+    """The invalidations to repeat. Any thread may add one; a forked child inherits none.
+
+    New invalidations wait like writes, so there are at most as many as were in flight at once.
+    """
+
+    def __init__(self) -> None:
+        self._failed: dict[Invalidation, None] = {}
+        self._process = os.getpid()
+
+    def __bool__(self) -> bool:
+        return bool(self._failed) and self._process == os.getpid()
+
+    def add(self, invalidation: Invalidation) -> None:
+        if self._process != os.getpid():
+            self.clear()
+        self._failed[invalidation] = None
+
+    def clear(self) -> None:
+        self._failed, self._process = {}, os.getpid()
+
+    async def repeat(
+        self,
+        nodes: Nodes,
+        topology: Topology | None,
+        timeout: float,
+        invalidating: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        """Returns when none is left. `invalidating` tells the near cache."""
+        while failed := list(self._failed):
+            for each in failed:
+                await each.until_ended()
+            distinct = {(each.prefix, each.tags): each for each in failed if each.is_in_doubt}
+            with invalidating():
+                await asyncio.gather(*(_repeat(each, nodes, topology, timeout) for each in distinct.values()))
+            for each in failed:
+                self._failed.pop(each, None)
+
+
+async def _repeat(
+    invalidation: Invalidation, nodes: Nodes, topology: Topology | None, timeout: float
+) -> None:
+    """Repeats until the outcome is known. Slow attempts double the timeout, so that a long sweep fits."""
+    backoff, timeout = Backoff(0.02, 1.0), max(timeout, _MIN_ATTEMPT_SECONDS)
+    while invalidation.needs_repeat(topology):
+        began = nodes.time()
+        try:
+            if topology is None:
+                topology = await nodes.topology()
+            else:
+                # As if not idempotent, so that no attempt overlaps with a lost one.
+                await nodes.call(invalidation.send, idempotent=False, timeout=timeout)
+        except _TRANSIENT:
+            if nodes.time() - began > timeout / 3:
+                timeout = max(timeout, min(2 * timeout, _MAX_ATTEMPT_SECONDS))
+            await invalidation.until_ended()
+            await asyncio.sleep(backoff.next())
+        except CacheServiceError as error:
+            _log.warning("could not repeat an invalidation, which may still take effect: %s", error)
+            return

@@ -1,0 +1,116 @@
+"""Scenarios in which a client must repeat a failed invalidation before later writes, or must not."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from cacheservice.errors import NotReady, Overloaded, PermissionDenied
+from cacheservice.testing import LocalCluster, ProcessCluster
+from clients.conformance.adapter import Adapter, CallError, polling
+from tests.e2e.processes import settled, wait_settled
+from tests.unit.client.test_failed_invalidations import NAMESPACES, Coordinator
+
+pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
+
+
+async def eventually(client: Adapter, operation: str, **arguments: Any) -> Any:
+    async for _ in polling():
+        with suppress(CallError):
+            return await client(operation, **arguments)
+    raise AssertionError
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def node(tmp_path: Path) -> AsyncIterator[Coordinator]:
+    async with LocalCluster(namespaces=NAMESPACES, data_dir=tmp_path) as cluster:
+        yield Coordinator(cluster)
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def client(adapter: Adapter, node: Coordinator) -> AsyncIterator[Adapter]:
+    async with adapter.opened(node.address, timeout_ms=500):
+        await eventually(adapter, "set", key="cart:a", value=1)
+        yield adapter
+
+
+async def fail(client: Adapter, node: Coordinator, prefix: str = "cart:") -> None:
+    """Makes a call that reaches the node, and fails."""
+    calls = node.calls
+    while node.calls == calls:
+        with pytest.raises(CallError):
+            await client("invalidate_prefix", prefix=prefix)
+
+
+async def test_writes_wait_until_a_repeat_succeeds(client: Adapter, node: Coordinator) -> None:
+    await fail(client, node)
+    node.error = NotReady("no majority", invalidation="refused")
+    with pytest.raises(CallError, match=r"DEADLINE_EXCEEDED.*must be repeated"):
+        await client("set", key="later", value=1)
+    assert await eventually(client, "get", key="cart:a") == 1
+    node.error = None
+    await eventually(client, "set", key="later", value=1)
+    assert await eventually(client, "get", key="cart:a") is None
+
+
+async def test_writes_go_on_if_no_repeat_is_needed_or_possible(client: Adapter, node: Coordinator) -> None:
+    for prefix, outcome in ("cart:", "refused"), ("cart:", "applied"), ("plain:", ""), ("pl", ""):
+        node.error = Overloaded("failed", invalidation=outcome) if outcome else Overloaded("failed")
+        await fail(client, node, prefix)
+        await eventually(client, "set", key="later", value=1)
+    await fail(client, node)
+    node.error = PermissionDenied("revoked")
+    await eventually(client, "set", key="later", value=1)
+
+
+async def test_a_repeat_outlasts_the_timeout(client: Adapter, node: Coordinator) -> None:
+    node.error, node.seconds = None, 1.1
+    await fail(client, node, "ca")
+    await eventually(client, "set", key="later", value=1)
+    assert await eventually(client, "get", key="cart:a") is None
+
+
+async def test_a_client_closes_during_a_repeat(client: Adapter, node: Coordinator) -> None:
+    await fail(client, node)
+
+
+@pytest.fixture(
+    scope="module", params=["consistency=strict", pytest.param("journal=write", marks=pytest.mark.soak)]
+)
+def five(request: pytest.FixtureRequest) -> Iterator[ProcessCluster]:
+    with TemporaryDirectory() as folder:
+        module = "clients.conformance.stalling_node"
+        with settled(ProcessCluster(5, f"--{request.param}", module=module, data_dir=folder)) as cluster:
+            yield cluster
+
+
+async def test_a_stalled_coordinator_removes_nothing_after_a_later_write(
+    adapter: Adapter, five: ProcessCluster, key: str
+) -> None:
+    with TemporaryDirectory() as folder:
+        trigger = Path(folder, "tag.stall")
+        tag, old, new = str(trigger), f"{key}:old", f"{key}:new"
+        await asyncio.to_thread(trigger.touch)
+        async with adapter.opened(*five.addresses, timeout_ms=4_000) as client:
+            await eventually(client, "set", key=old, value=1, tags=[tag])
+            call = client("invalidate_tag", tag=tag)
+            async for _ in polling():
+                if not await asyncio.to_thread(trigger.exists):
+                    break
+            await client("cancel", call=call.id)
+            with suppress(CallError):
+                await call
+            await eventually(client, "set", key=new, value=2, tags=[tag])
+            before = [await eventually(client, "get", key=each) for each in (old, new)]
+            for process in five.nodes:
+                process.resume()
+            await asyncio.to_thread(wait_settled, five.nodes)
+            after = [await eventually(client, "get", key=each) for each in (old, new)]
+            assert before == after == [None, 2]

@@ -1,0 +1,179 @@
+package cacheservice
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	pb "cacheservice/v1"
+)
+
+// Bounds for the timeout of a repeat's attempts, unless the client's own is longer.
+const (
+	minRepeatAttempt = time.Second
+	maxRepeatAttempt = time.Minute
+)
+
+// pattern names the entries that an invalidation removes.
+type pattern struct{ prefix, tag string }
+
+// invalidation makes one call of an rpc that removes entries, and returns their number.
+type invalidation func(context.Context, pb.CacheServiceClient) (int, error)
+
+// invalidate runs an invalidation that may affect all keys with the prefix. It has no request id, so later writes
+// wait until each attempt has a response or has expired. An attempt outlives a cancelled caller to get that response.
+func (c *cluster) invalidate(ctx context.Context, p pattern, rpc invalidation) (removed int, err error) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	defer c.loads.forgetPrefix(p.prefix)
+	if err := c.abandoned.wait(ctx); err != nil {
+		return 0, err
+	}
+	var attempts []*invalidationAttempt
+	var tried []*node
+	err = c.unary(ctx, p.prefix, 0, func(ctx context.Context, n *node) error {
+		attempt := &invalidationAttempt{done: make(chan struct{})}
+		attempts, tried = append(attempts, attempt), append(tried, n)
+		go attempt.run(ctx, n, rpc)
+		ended := await(ctx, attempt.done)
+		if !ended || attempt.err != nil {
+			c.abandoned.add(func() {
+				<-attempt.done
+				sleep(c.life, time.Until(attempt.lostUntil))
+			})
+		}
+		if !ended {
+			return status.FromContextError(ctx.Err()).Err()
+		}
+		removed = attempt.removed
+		return attempt.err
+	})
+	if err != nil && c.mayProtect(p.prefix) {
+		c.abandoned.add(func() { c.finish(p, rpc, attempts, tried) })
+	}
+	return removed, err
+}
+
+type invalidationAttempt struct {
+	done      chan struct{} // The other fields may be read once it is closed.
+	removed   int
+	err       error
+	lostUntil time.Time // When it expires, if it may still be executed.
+	unknown   bool      // It may have left a fence on only some nodes.
+	applied   bool      // All members have executed it.
+}
+
+// run reads the node's clock, and sends the invalidation with the caller's deadline on that clock.
+func (a *invalidationAttempt) run(caller context.Context, n *node, rpc invalidation) {
+	defer close(a.done)
+	expires, _ := caller.Deadline()
+	ctx, cancel := context.WithDeadline(context.WithoutCancel(caller), expires)
+	defer cancel()
+	stub := pb.NewCacheServiceClient(n.conn)
+	deadlines := map[string]string{} // By clock: behind a load balancer, each call may reach another node.
+	a.removed, a.err = rpc(metadata.AppendToOutgoingContext(caller, "cacheservice-deadline", "unknown"), stub)
+	for a.err != nil {
+		refusal := fromStatus(status.Convert(a.err))
+		ms, noReading := strconv.ParseUint(refusal.Metadata["clock_ms"], 10, 63)
+		if noReading != nil {
+			if len(deadlines) > 0 && (isTransient(refusal) || status.Code(a.err) == codes.Canceled) {
+				a.lostUntil = expires
+			}
+			outcome := refusal.Metadata["invalidation"]
+			mayHaveBegun := len(deadlines) > 0 && (isTransient(refusal) || errors.Is(refusal, ErrOverloaded))
+			a.applied = outcome == "applied"
+			a.unknown = mayHaveBegun && !a.applied && outcome != "refused"
+			return
+		}
+		id := refusal.Metadata["clock_id"]
+		deadlines[id] = fmt.Sprintf("%s=%d", id, clock{ms, time.Now()}.at(expires))
+		header := strings.Join(slices.Collect(maps.Values(deadlines)), ",")
+		a.removed, a.err = rpc(metadata.AppendToOutgoingContext(ctx, "cacheservice-deadline", header), stub)
+	}
+	a.applied = true
+}
+
+// isInDoubt waits for a call's attempts, and reports whether they may have left a fence on only some nodes.
+func isInDoubt(attempts []*invalidationAttempt) (inDoubt bool) {
+	for _, a := range attempts {
+		<-a.done
+		inDoubt = a.unknown || inDoubt && !a.applied
+	}
+	return inDoubt
+}
+
+// mayProtect reports whether a key with the prefix may be strict or journaled. Others may be evicted anyway.
+func (c *cluster) mayProtect(prefix string) bool {
+	keys := c.view.Load().protected
+	if keys == nil {
+		return true
+	}
+	if namespace, _, ok := strings.Cut(prefix, ":"); ok {
+		return keys.ByDefault != slices.Contains(keys.Exceptions, namespace)
+	}
+	return keys.ByDefault || slices.ContainsFunc(keys.Exceptions, func(name string) bool { return strings.HasPrefix(name, prefix) })
+}
+
+// finish repeats a failed call if its outcome is unknown, so that the fence of a failed coordinator has nothing left
+// to remove. New invalidations wait like writes, so there are at most as many as were in flight at once.
+func (c *cluster) finish(p pattern, rpc invalidation, attempts []*invalidationAttempt, tried []*node) {
+	if !isInDoubt(attempts) {
+		return
+	}
+	c.abandoned.repeats.Add(1)
+	defer c.abandoned.repeats.Add(-1)
+	for _, a := range attempts {
+		sleep(c.life, time.Until(a.lostUntil)) // It could still choose a higher version than the repeat.
+	}
+	for ended := time.Now(); ; {
+		shared, _ := c.repeats.LoadOrStore(p, sync.OnceValue(func() time.Time {
+			defer c.repeats.Delete(p)
+			return c.repeat(p.prefix, rpc, tried)
+		}))
+		if began := shared.(func() time.Time)(); !began.Before(ended) {
+			return
+		}
+	}
+}
+
+// repeat makes attempts until the outcome is known, and returns when the last one began. Slow attempts double the
+// timeout, so that a long sweep fits.
+func (c *cluster) repeat(prefix string, rpc invalidation, tried []*node) time.Time {
+	defer c.loads.forgetPrefix(prefix)
+	timeout := max(c.timeout, minRepeatAttempt)
+	for round := 0; c.life.Err() == nil && c.mayProtect(prefix); round++ {
+		n, began := c.pick(prefix, tried), time.Now()
+		ctx, cancel := context.WithTimeout(n.outgoing(c.life), timeout)
+		a := &invalidationAttempt{done: make(chan struct{})}
+		a.run(ctx, n, rpc)
+		cancel()
+		if a.applied {
+			return began
+		}
+		n.observeError(c.life, a.err)
+		err := fromStatus(status.Convert(a.err))
+		if !isTransient(err) && !errors.Is(err, ErrOverloaded) {
+			c.log.Warn("cacheservice: could not repeat an invalidation, which may still take effect", "error", err)
+			break
+		}
+		if time.Since(began) > timeout/3 {
+			timeout = max(timeout, min(2*timeout, maxRepeatAttempt))
+		}
+		if err.Reason == "" {
+			sleep(c.life, time.Until(a.lostUntil))
+		}
+		tried = append(tried[max(0, len(tried)-16*len(c.view.Load().nodes)):], n)
+		sleep(c.life, 8*backoff(round))
+	}
+	return time.Now()
+}

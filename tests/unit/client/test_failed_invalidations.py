@@ -1,0 +1,89 @@
+"""Repeats of invalidations in the Python clients; clients/conformance has the scenarios for all languages."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cacheservice import Client, SyncClient
+from cacheservice.client.sync import forking
+from cacheservice.errors import CacheServiceError, NotReady
+from cacheservice.testing import LocalCluster
+
+NAMESPACES = {"cart": {"journal": "write"}}
+
+
+class Coordinator:
+    """Makes a node's invalidations take `seconds`, and then fail with `error`, if there is one."""
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self.address = cluster.addresses[0]
+        self.error: CacheServiceError | None = NotReady("n2 did not confirm the invalidation in time")
+        self.seconds = 0.0
+        self.calls = self.executed = 0
+        invalidations: Any = cluster.servers["n1"]._node.invalidations
+        self._execute, invalidations.invalidate = invalidations.invalidate, self._invalidate
+
+    async def _invalidate(self, *arguments: Any) -> Any:
+        self.calls += 1
+        executing = self._execute(*arguments)  # Its deadline counts from here.
+        try:
+            await asyncio.sleep(self.seconds)
+            if self.error is not None:
+                raise self.error.copy()
+            self.executed += 1
+            return await executing
+        finally:
+            executing.close()
+
+
+async def test_equal_invalidations_share_repeats_and_locks_are_renewed_meanwhile(tmp_path: Path) -> None:
+    async with (
+        LocalCluster(namespaces=NAMESPACES, data_dir=tmp_path) as cluster,
+        Client(cluster.addresses, timeout=30) as cache,
+    ):
+        node, lock = Coordinator(cluster), cache.lock("lock", 60)
+        await lock.acquire()
+        await asyncio.gather(*(cache.invalidate_tag("t") for _ in range(20)), return_exceptions=True)
+        assert lock._claim is not None
+        await lock._claim.renew(cache)
+        assert (await cache.lookup("lock")).version > lock.token
+        node.error = None
+        assert await lock.release()
+        assert 1 <= node.executed <= 2  # The first repeat may begin before all calls have failed.
+
+
+async def test_a_client_without_a_topology_asks_for_it_before_it_repeats() -> None:
+    async with LocalCluster() as cluster, Client(cluster.addresses, routing="proxy", timeout=30) as cache:
+        node = Coordinator(cluster)
+        with pytest.raises(NotReady):
+            await cache.invalidate_tag("t")
+        calls = node.calls
+        await cache.set("later", b"v")
+        assert node.calls == calls
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "fork", "close"])
+async def test_a_sync_client_repeats_until_it_is_closed(meanwhile: str, tmp_path: Path) -> None:
+    def play(node: Coordinator) -> bytes | None:
+        with SyncClient(node.address, timeout=30) as cache:
+            cache.set("cart:a", b"old", tags=["t"])
+            with pytest.raises(NotReady):
+                cache.invalidate_tag("t")
+            assert cache.get("cart:a") == b"old"
+            if meanwhile == "fork":
+                forking._before_fork()
+                forking._after_fork_in_parent()
+            if meanwhile == "close":
+                cache.close()  # The node keeps failing, so a repeat would block the write.
+            else:
+                node.error = None
+            cache.set("later", b"v")
+            return cache.get("cart:a")
+
+    async with LocalCluster(namespaces=NAMESPACES, data_dir=tmp_path) as cluster:
+        left = await asyncio.to_thread(play, Coordinator(cluster))
+        assert left == (b"old" if meanwhile == "close" else None)
