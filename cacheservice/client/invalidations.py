@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -50,9 +50,12 @@ class Invalidation:
     """Whether an attempt may have left a fence on only some nodes."""
     live_until: float = 0
     """The time at which all attempts without a response have expired."""
+    is_paused: bool = False
 
     async def send(self, node: NodeStubs, timeout: float) -> Any:
         """Makes an attempt, and records its outcome."""
+        if self.is_paused:
+            raise Unavailable("the client is closing its connections")
         was_in_doubt, live_until = self.is_in_doubt, self.live_until
         self.is_in_doubt, self.live_until = True, max(live_until, self.time() + timeout)
         try:
@@ -104,6 +107,22 @@ class FailedInvalidations:
 
     def clear(self) -> None:
         self._failed, self._process = {}, os.getpid()
+
+    @asynccontextmanager
+    async def paused(self, timeout: float) -> AsyncIterator[None]:
+        """Lets the attempts in flight end, as before a fork. Writes would wait for a cut one to expire."""
+        failed = list(self._failed)
+        for each in failed:
+            each.is_paused = True
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    for each in failed:
+                        await each.until_ended()
+            yield
+        finally:
+            for each in failed:
+                each.is_paused = False
 
     async def repeat(
         self,

@@ -412,7 +412,8 @@ class Background:
             wait.cancel()
         if self._in_flight:
             await asyncio.wait(self._in_flight)
-        await self._client.close()
+        async with self._client._failed_invalidations.paused(self._client.timeout):
+            await self._client.close()
         if others := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in others:
                 task.cancel()

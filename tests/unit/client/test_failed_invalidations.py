@@ -11,7 +11,7 @@ import pytest
 from cacheservice import Client, SyncClient
 from cacheservice.client.sync import forking
 from cacheservice.errors import CacheServiceError, NotReady
-from cacheservice.testing import LocalCluster
+from cacheservice.testing import LocalCluster, wait_until
 
 NAMESPACES = {"cart": {"journal": "write"}}
 
@@ -75,8 +75,14 @@ async def test_a_sync_client_repeats_until_it_is_closed(meanwhile: str, tmp_path
                 cache.invalidate_tag("t")
             assert cache.get("cart:a") == b"old"
             if meanwhile == "fork":
+                node.seconds = 0.1
+                calls = node.calls
+                wait_until(lambda: node.calls > calls, "an attempt is in flight")
                 forking._before_fork()
+                node.seconds = 0
+                lost = [each for each in cache._commands._failed_invalidations._failed if each.live_until]
                 forking._after_fork_in_parent()
+                assert not lost, "later writes would wait until the attempt has expired"
             if meanwhile == "close":
                 cache.close()  # The node keeps failing, so a repeat would block the write.
             else:
