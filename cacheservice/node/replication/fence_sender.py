@@ -22,7 +22,7 @@ from cacheservice.node.shard.tombstones import Fence, Fences
 
 FENCES_PER_REQUEST = 1_000
 RELAYED_FENCES = 16_000
-"""Number of recent fences that are sent again when a member is lost."""
+"""Most recent fences that are relayed when a member is lost. A node relays each fence only once."""
 
 
 class _Backlog:
@@ -55,6 +55,8 @@ class FenceSender:
         self._on_gap = on_gap
         self._backlogs: dict[tuple[str, int], _Backlog] = {}
         """By node id and `Seat.process`."""
+        self._relayed = 0
+        """`Fences.added` when a member was last lost."""
 
     def processes(self) -> dict[str, int]:
         """Returns the other nodes that hold keys, each with its `Seat.process`, or 0 without a seat."""
@@ -65,8 +67,11 @@ class FenceSender:
     def term_began(self, before: Configuration) -> None:
         """Makes the backlogs due. A lost member may have sent its latest fences to only some nodes."""
         self._update_peers()
-        is_intact = self._ownership.configuration.keeps_members_of(before)
-        self.require([] if is_intact else self._table.latest(RELAYED_FENCES))
+        relayed = []
+        if not self._ownership.configuration.keeps_members_of(before):
+            relayed = self._table.latest(min(RELAYED_FENCES, self._table.added - self._relayed))
+            self._relayed = self._table.added
+        self.require(relayed)
 
     def require(self, fences: Sequence[Fence]) -> None:
         """Queues fences that every node must have before it has caught up."""
@@ -102,7 +107,8 @@ class FenceSender:
     def _update_peers(self) -> None:
         """A new process starts with the whole table."""
         peers = self.processes().items()
-        self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(self._table) for peer in peers}
+        fences = list(self._table) if peers - self._backlogs.keys() else []
+        self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(fences) for peer in peers}
 
     def _queue(self, peer: tuple[str, int], fences: Sequence[Fence]) -> None:
         """A backlog that grows to twice the size of the table is replaced by the table."""

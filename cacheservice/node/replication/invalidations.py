@@ -8,10 +8,11 @@ See fence_sender.py for how it reaches them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import groupby
+from math import inf
 from typing import Any
 
 from cacheservice.clock import Clock
@@ -252,11 +253,12 @@ class Invalidations:
         durable = self._wait_durable(fences, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
         others = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
-        sweep = self._remove(fences)
+        sweep, term = self._remove(fences), self._ownership.term
         remote = await self.sender.send(others, fences, send_timeout_ms)
         failed = [node_id for node_id in others if node_id not in remote]
-        await self._until_excluded(failed, max(give_up_at, announcement.closed_at))
-        is_complete = self._clock.now_ms() < announcement.open_until and self._has_reached_all(announcement)
+        await self._until_excluded(failed, max(give_up_at, announcement.closed_at), term)
+        is_open = self._clock.now_ms() < announcement.open_until
+        is_complete = is_open and self._has_reached_all(announcement, remote)
         removed = await sweep + sum(remote.values())
         if any(map(self._ownership.configuration.refuses_keys, covered)):
             # A coordinator that is cut off gets here too, as the only member of its own term.
@@ -284,16 +286,25 @@ class Invalidations:
             )
         return covered
 
-    def _has_reached_all(self, announcement: _Announcement) -> bool:
-        """Whether all present members got the announcement."""
+    def _has_reached_all(self, announcement: _Announcement, confirmed: Collection[str]) -> bool:
+        """Whether all present members got the announcement, and have confirmed its fences."""
         current = self._ownership.configuration
         return all(
-            each not in announcement.unreachable and current.joined(each, announcement.processes.get(each, 0))
+            each in confirmed and current.joined(each, announcement.processes.get(each, 0))
             for each in current.members - {self._node_id}
         )
 
-    async def _until_excluded(self, node_ids: Sequence[str], deadline: int) -> None:
-        while missing := sorted(self._ownership.configuration.members.intersection(node_ids)):
+    async def _until_excluded(self, node_ids: Sequence[str], deadline: int, term: float = inf) -> None:
+        """Waits until each node is excluded, or has joined again after `term`.
+
+        Only a member may go on without an excluded node: the cluster awaits no other node's backlog.
+        """
+
+        def is_awaited(node_id: str) -> bool:
+            seat = self._ownership.configuration.seats.get(node_id)
+            return seat is not None and (0 < seat.joined <= term or not self._ownership.is_serving())
+
+        while missing := sorted(filter(is_awaited, node_ids)):
             if self._clock.now_ms() >= deadline:
                 raise NotReady(f"{', '.join(missing)} did not confirm the invalidation in time")
             await self._agreement.changed(deadline - self._clock.now_ms())

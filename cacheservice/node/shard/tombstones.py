@@ -187,6 +187,8 @@ class Fences:
         self._namespaces = namespaces or Namespaces()
         self._shared_lengths: set[int] = set()
         """The prefix lengths of all fences that other regions have ever caused; 0 for a tag."""
+        self.added = 0
+        """Number of fences that have ever been recorded."""
         self.forgotten = 0
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
         self._forgotten: dict[tuple[FenceKind, str], int] = {}
@@ -217,6 +219,7 @@ class Fences:
             self._remove(name)
         size = FENCE_BYTES + text_bytes(fence.pattern)
         self._table.put(name, (fence.version, self._clock.now_ms()), fence.pattern, size)
+        self.added += 1
         if fence.kind is FenceKind.PREFIX:
             length = len(fence.pattern)
             if length not in self._prefixes:

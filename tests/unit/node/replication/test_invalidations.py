@@ -342,3 +342,66 @@ async def test_an_excluded_node_misses_more_fences_than_the_table_holds(
         await invalidate(cluster, "n1", FenceKind.TAG, tag)
     await cluster.heal()
     assert held(cluster) == set()
+
+
+async def test_fences_are_relayed_once_however_often_a_member_stalls(cluster: Cluster) -> None:
+    for tags in ("abc", "d", ""):
+        for tag in tags:
+            await invalidate(cluster, "n2", FenceKind.TAG, tag)
+        cluster.requests.clear()
+        await cluster.exclude("n4")
+        await cluster.heal()
+        assert sum(count for _, target, count in fences_sent(cluster) if target == "n3") == len(tags)
+
+
+async def test_a_drained_node_acknowledges_no_fence_that_only_its_backlog_would_deliver(
+    cluster: Cluster,
+) -> None:
+    cluster.gossip(leaving={"n1"})
+    await cluster.nodes["n1"].drained()
+    await invalidate(cluster, "n1", FenceKind.TAG, "all confirm")
+    cluster.cut_off.add("n2")
+    await asyncio.sleep(2)
+    try:
+        await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    except NotReady:
+        await invalidate(cluster, "n3", FenceKind.TAG, "t")
+    cluster.crash("n1")
+    await cluster.heal()
+    assert held(cluster) == set()
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+async def test_a_node_is_excluded_and_back_while_a_fence_is_in_flight(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_announced: bool
+) -> None:
+    invalidations, is_back = cluster.nodes["n1"].invalidations, asyncio.Event()
+    request = invalidations.sender._request
+
+    async def miss_n2(node_id: str, fences: list[Fence], timeout_ms: int) -> int | None:
+        if timeout_ms < 5_000 or is_back.is_set():
+            return await request(node_id, fences, timeout_ms)
+        await is_back.wait()
+        return None if node_id == "n2" else await request(node_id, fences, timeout_ms)
+
+    monkeypatch.setattr(invalidations.sender, "_request", miss_n2)
+    if not is_announced:
+        await cluster.exclude("n2")
+    call = asyncio.create_task(invalidations.invalidate(FenceKind.TAG, "t", 20_000))
+    await asyncio.sleep(0.1)
+    await cluster.exclude("n2")
+    await cluster.heal()
+    is_back.set()
+    await call
+    assert held(cluster) == set()
+
+
+async def test_a_coordinator_dies_with_the_backlog_of_an_excluded_node(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fence_sender, "RELAYED_FENCES", 0)
+    await cluster.exclude("n2")
+    await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    cluster.crash("n1")
+    await cluster.heal()
+    assert held(cluster) == set()
