@@ -365,7 +365,11 @@ class Settings(LoadSettings, BaseSettings):
     ordinal: Annotated[int, Field(ge=0)] | None = None
     """The pod's number in its StatefulSet. There are other replicas if it is above 0, or if the seeds resolve
     to other pods. The node then waits up to warmup_timeout_seconds longer before it serves on its own.
-    With a data_dir, node_id must end in this number, and pod 0 counts as a seed even if DNS omits it."""
+    With a data_dir, first_pod counts as a seed even if DNS omits it."""
+    first_pod: Name | None = None
+    """The node_id of a pod that exists at every size of the cluster; the same on all pods. By default it is
+    node_id with 0 in place of the ordinal at its end. Set it if the StatefulSet has `ordinals.start`, or if
+    several StatefulSets form one cluster."""
     warmup_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 600.0
     """How long a node waits to receive the entries that it owns before it reports ready anyway. Once it is
     ready, the next node can be stopped without losing entries."""
@@ -502,11 +506,18 @@ class Settings(LoadSettings, BaseSettings):
 
     @property
     def founder(self) -> str:
-        """The id of pod 0, or of its first worker, in a StatefulSet with volumes; otherwise empty."""
-        match = re.fullmatch(rf"(.+)-{self.ordinal}(-w\d+)?", self.node_id)
-        if self.ordinal is None or self.data_dir is None or match is None:
+        """The id of the first pod, or of its first worker, in a StatefulSet with volumes; otherwise empty."""
+        if self.ordinal is None or self.data_dir is None:
             return ""
-        return f"{match[1]}-0-w0" if match[2] else f"{match[1]}-0"
+        pod = self.pod_name
+        stem = pod.removesuffix(f"-{self.ordinal}")
+        first = self.first_pod or ("" if stem == pod else f"{stem}-0")
+        return first and first + ("" if pod == self.node_id else "-w0")
+
+    @property
+    def pod_name(self) -> str:
+        """The node_id without the suffix of a worker."""
+        return re.sub(r"-w\d+$", "", self.node_id)
 
     @property
     def strict_namespaces(self) -> list[str]:
@@ -689,7 +700,7 @@ def _check_ordinal(settings: Settings) -> None:
     if settings.ordinal is not None and settings.data_dir and not settings.founder:
         raise ValueError(
             f"with ordinal and data_dir, node_id must be the pod's name, which ends in -{settings.ordinal}, "
-            f"got {settings.node_id!r}"
+            f"unless first_pod is set; got {settings.node_id!r}"
         )
 
 

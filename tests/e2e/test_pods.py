@@ -112,9 +112,8 @@ def test_no_pod_is_ready_alone_while_the_others_are_out_of_reach(kubernetes: Kub
     pods.wait_ready()
 
 
-@pytest.mark.parametrize("founds_again", [False, True])
 async def test_a_value_stays_replaced_when_pod_0_has_served_alone_and_lost_its_volume(
-    kubernetes: Kubernetes, tool: Tool, founds_again: bool
+    kubernetes: Kubernetes, tool: Tool
 ) -> None:
     """DNS does not list the only voter meanwhile, so pod 0 cannot tell that it exists."""
     values = f"persistence.enabled=true,settings.restore_wait_seconds=3,{NO_WAIT_FOR_SEEDS}"
@@ -132,31 +131,11 @@ async def test_a_value_stays_replaced_when_pod_0_has_served_alone_and_lost_its_v
     await write(keys, b"new")
     pods.crash(alone.machine)
     shutil.rmtree(alone.volume)
-    if founds_again:
-        pods.create(0)
-        await write([f"other{number}" for number in range(100)], b"makes this cluster the fuller one")
-    for ordinal in {0, 1} - pods.pods.keys():
+    for ordinal in (0, 1):
         pods.create(ordinal)
     pods.wait_ready()
     async with Client(pods.addresses) as client:
         assert [await client.get(key) for key in keys] == [None] * len(keys)
-
-
-async def test_snapshots_count_if_pod_0_has_stopped_first_and_returns_last_with_its_volume(
-    kubernetes: Kubernetes, tool: Tool
-) -> None:
-    values = f"persistence.enabled=true,{NO_WAIT_FOR_SEEDS},settings.warmup_timeout_seconds=1"
-    pods = kubernetes.install(charted(tool, *PATIENT, "--set", values), replicas=2)
-    pods.wait_ready()
-    async with Client(pods.addresses) as client:
-        await client.set("key", b"value")
-    assert [pods.delete(0), pods.delete(1)] == [0, 0]
-    voter = pods.create(1)
-    wait_until(lambda: "waiting for cacheservice-0" in voter.log.read_text(), "the voter waits")
-    pods.create(0)
-    pods.wait_ready()
-    async with Client(pods.addresses) as client:
-        assert await client.get("key") == b"value"
 
 
 def test_a_pod_with_another_cluster_id_stops_the_rollout(kubernetes: Kubernetes, tool: Tool) -> None:

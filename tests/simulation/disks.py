@@ -120,7 +120,9 @@ class Disks:
 
         if not (self.are_there or namespaces.strictest_journal()):
             return None
-        return self.votes.setdefault(node_id, VoteStorage(self._rng.randrange(1, 1 << 61), save))
+        # Process ids come from the same seed, and a disk with its process's id would count as none.
+        disk = 1 << 61 | self._rng.randrange(1, 1 << 61)
+        return self.votes.setdefault(node_id, VoteStorage(disk, save))
 
     def snapshot_ms(self, node_id: str) -> int:
         taken = self._base_time(node_id)

@@ -29,7 +29,7 @@ from cacheservice.node.cluster.configuration import (
     Step,
     Vote,
 )
-from cacheservice.node.cluster.joining import evidence_needed, has_durable_majority
+from cacheservice.node.cluster.joining import evidence_needed, has_durable_majority, lacks_founder
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
@@ -574,8 +574,8 @@ class Agreement:
             statuses |= await self.statuses(unasked)
         evidence = needed()
         participants = choose_participants(Survey(statuses), self._node_id)
-        lacks_founder = evidence is Evidence.RESPONSE and self.founder and self.founder not in participants
-        if not (lacks_founder or (evidence and await self.missing_seeds(statuses, evidence))):
+        awaits_founder = lacks_founder(self.founder, participants, evidence)
+        if not (awaits_founder or (evidence and await self.missing_seeds(statuses, evidence))):
             return Evidence.NONE
         if has_durable_majority(statuses):
             return evidence

@@ -5,14 +5,14 @@ judge their snapshots by the disks of their voters. A process that starts unseen
 wrong. So it may join nodes that are certain to be the only ones that serve, and otherwise needs evidence from
 every seed. The round that admits it gathers that evidence (`Agreement._check_seeds`).
 
-The seeds of a StatefulSet omit pods without an address, and no pod knows how many there should be. But every
-StatefulSet has a pod 0, the founder. It takes part in each round that needs a response from every seed, so
-its disk shows whether any nodes have served unseen (`Survey.may_have_served_unseen`).
+The seeds of a StatefulSet omit pods without an address, and no pod knows how many there should be.
+But scaling keeps the first pod, the founder. It takes part in each round that needs a response from every
+seed, so its disk shows whether any nodes have served unseen (`Survey.may_have_served_unseen`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from cacheservice.node.cluster.configuration import Evidence, Placement, Status
 from cacheservice.node.cluster.succession import Survey
@@ -46,6 +46,11 @@ def evidence_needed(node_id: str, statuses: Mapping[str, Status]) -> Evidence:
 def evidence_to_enter(node_id: str, statuses: Mapping[str, Status]) -> Evidence:
     """Returns what a starting node waits for, so that it gets no requests while no round would admit it."""
     return Evidence.NONE if has_durable_majority(statuses) else evidence_needed(node_id, statuses)
+
+
+def lacks_founder(founder: str, node_ids: Collection[str], evidence: Evidence) -> bool:
+    """Whether the evidence requires a founder that is not among the nodes."""
+    return evidence is Evidence.RESPONSE and bool(founder) and founder not in node_ids
 
 
 def has_durable_majority(statuses: Mapping[str, Status]) -> bool:

@@ -97,9 +97,14 @@ class Survey:
         return max(self.accepted(), key=lambda each: each.volatile.precedence, default=Configuration())
 
     def may_have_served_unseen(self) -> bool:
-        """Whether the founder has no vote, and no disk that rules out a term without the voters."""
+        """Whether the disks of a StatefulSet fail to rule out a term without the voters."""
+        if not self.founder:
+            return False
         latest, status = self.latest(), self.statuses.get(self.founder)
-        if not self.founder or self.founder in dict(latest.volatile.voters[-1]):
+        served = (each.vote.accepted for each in self.statuses.values() if each.vote.is_committed)
+        if any(each.term and each.volatile.forks[0] != latest.volatile.forks[0] for each in served):
+            return True  # The founder has lost a disk, and the cluster from before may have served since.
+        if self.founder in dict(latest.volatile.voters[-1]):
             return False
         if status is None or not status.vote.accepted.term:
             return True

@@ -20,6 +20,7 @@ class OtherPods:
         """`workers` are the addresses of the nodes in this pod, which do not count as other pods."""
         self._workers = workers
         self._ordinal = settings.ordinal
+        self._is_first = settings.ordinal == 0 or settings.pod_name == settings.first_pod
         self._clock = clock
         self._until_ms = clock.now_ms() + settings.warmup_timeout_seconds * 1_000
 
@@ -31,6 +32,6 @@ class OtherPods:
             return ""
         if other_seeds := [seed for seed in seeds if seed not in self._workers]:
             return f"the StatefulSet has other pods, but none answers, such as {other_seeds[0]}"
-        if self._ordinal > 0:
+        if not self._is_first:
             return f"the StatefulSet has other pods, as this is number {self._ordinal}, but DNS lists none"
         return ""

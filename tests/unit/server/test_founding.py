@@ -77,10 +77,18 @@ async def test_pods_with_volumes_found_no_cluster_without_pod_0(
     await until(one._node.ownership.is_serving)
 
 
+async def test_a_statefulset_whose_ordinals_start_above_0_founds_a_cluster(
+    stack: AsyncExitStack, tmp_path: Path
+) -> None:
+    first, _ = await joining(stack, node_id="pod-5", ordinal=5, first_pod="pod-5", data_dir=tmp_path)
+    await until(first._node.ownership.is_serving)
+
+
 def test_the_founder_follows_from_the_name_of_a_pod_with_a_volume(tmp_path: Path) -> None:
     assert Settings(node_id="a-2-12", ordinal=12, data_dir=tmp_path).founder == "a-2-0"
     assert Settings(node_id="a-2-w3", ordinal=2, data_dir=tmp_path).founder == "a-0-w0"
     assert not Settings(node_id="a-2", ordinal=2).founder
+    assert Settings(node_id="b.eu-w1", ordinal=7, first_pod="a-5", data_dir=tmp_path).founder == "a-5-w0"
     with pytest.raises(ValueError, match="ends in -2"):
         Settings(node_id="a", ordinal=2, data_dir=tmp_path)
 
