@@ -73,8 +73,10 @@ typedef Node {
 Node node[NODES];
 byte hinted, restarted, wiped;  /* Sets of nodes. */
 byte unverified;                /* The nodes that must compare their entry with the primary's in a handoff. */
-byte batch, batch_to;           /* The entry that the handoff has read, and the nodes that it has yet to reach. */
+byte batch, batch_to;           /* The entry that the handoff has sent, and the nodes that it has yet to reach. */
 bool is_sent;
+#define IS_DELIVERED  (is_sent && WITHIN(batch_to, in_sync))
+#define BATCH         BIT(NOBODY)  /* In `waiting`: the operation may have overtaken the batch. */
 #define IS_CURRENT(n) (n != NOBODY && node[n].in_term == CURRENT)
 #define IS_IDLE(n)    (!node[n].waiting)
 
@@ -131,9 +133,12 @@ inline finish_if_confirmed(n) {
     fi
 }
 
-/* Replicator._start */
+/* Replicator._start and InFlight.add */
 inline replicate(n) {
     node[n].sent = node[n].entry; node[n].sent_in = node[n].in_term; node[n].waiting = node[n].replicas;
+#ifndef NO_LANES
+    ADD(node[n].waiting, (n == primary && batch_to && batch != node[n].entry -> BATCH : 0));
+#endif
     ADD(hinted, node[n].needs_hint << n);
     finish_if_confirmed(n)
 }
@@ -196,6 +201,8 @@ proctype serve(byte me) {
     :: d_step { node[me].is_primary && IS_IDLE(me) && writes <= WRITES; FORBID(LATE_WRITE, seen != BIT(1)); write() }
 #endif
     :: receive(0) :: receive(1) :: receive(2) :: receive(3)
+    /* Replicator._confirm_after */
+    :: d_step { node[me].waiting == BATCH && IS_CURRENT(me) && !batch_to; replicate(me) }
 
     /* HintedHandoff.deliver */
     :: d_step {
@@ -221,17 +228,20 @@ proctype serve(byte me) {
         :: else
         fi
     }
-    /* Handoff._send_all and Transfer._send_batches. Writes may overtake the batch. */
+    /* Handoff._send_all and Transfer._send_batches. Writes may overtake the batch. The next primary may get it
+     * although it is in sync, as it does from HotReplicas. IS_DELIVERED does not rely on that copy. */
+#define MAY_SEND (is_moving && !is_lagging && me == primary && IS_CURRENT(me) && !HAS(unverified, me) && !is_sent)
     :: d_step {
-        is_moving && !is_lagging && me == primary && IS_CURRENT(me) && !HAS(unverified, me) && !is_sent;
-        batch_to = (node[me].entry -> TARGETS & ~in_sync : 0);
+        MAY_SEND;
+        batch_to = (node[me].entry -> TARGETS & (~in_sync | BIT(FIRST(in_sync & ~BIT(me)))) : 0);
         batch = (batch_to -> node[me].entry : 0);
         is_sent = true
     }
+    /* Transfer._unchanged: the entry was replaced after the handoff had read it. */
+    :: d_step { MAY_SEND && node[me].entry > FIRST_VERSION; is_sent = true }
     :: d_step {
         HAS(batch_to, me) && IS_CURRENT(me);
         merge(me, batch);
-        ADD(hinted, (IS_CURRENT(primary) && node[me].entry == batch && node[primary].entry != batch) << primary);
         CUT(batch_to, BIT(me));
         batch = (batch_to -> batch : 0)
     }
@@ -268,6 +278,7 @@ inline split_ranks() {
 
 /* Node.term_began */
 inline begin_term() {
+    is_sent = IS_DELIVERED; batch = 0; batch_to = 0;
     adopt();
     EACH(i) {
         if
@@ -284,8 +295,7 @@ inline begin_term() {
         :: else
         fi
     }
-    CUT(restarted, members); CUT(wiped, members);
-    is_sent = is_sent && !batch_to; batch = 0; batch_to = 0
+    CUT(restarted, members); CUT(wiped, members)
 }
 
 /* _Succession.configuration, when the nodes change. */
@@ -315,7 +325,7 @@ inline change_nodes() {
 /* _Succession._with_progress */
 #define IS_QUIET(n)   (n >= NODES || !HAS(members, n) || !node[n].waiting)
 #define IS_CAUGHT_UP  (!((hinted | restarted) & members) && IS_QUIET(0) && IS_QUIET(1) && IS_QUIET(2) && IS_QUIET(3))
-#define IS_HANDED_OFF (is_moving && !(unverified & members) && (is_sent && !batch_to || primary == NOBODY && !is_lagging))
+#define IS_HANDED_OFF (is_moving && !(unverified & members) && (IS_DELIVERED || primary == NOBODY && !is_lagging))
 inline record_progress() {
     if
     :: IS_HANDED_OFF ->
