@@ -23,7 +23,7 @@ class Delivery:
         self.outstanding = 1
         """Number of requests without a response, plus one while more may be sent."""
         self.overtaken: dict[Delivery, None] = {}
-        """Earlier deliveries whose values may arrive after these requests."""
+        """Deliveries whose older values may arrive after these requests. This one may be among them."""
         self.on_arrival: list[Callable[[], None]] = []
         """Scheduled when nothing is outstanding any more."""
         self.sent: list[tuple[str, object, list[str]]] = []
@@ -92,6 +92,7 @@ class InFlight:
         delivery.overtaken = {}
         for callback in delivery.on_arrival:
             asyncio.get_running_loop().call_soon(callback)
+        delivery.on_arrival.clear()
 
     def term_began(self, term: int) -> None:
         """Forgets all requests, because replicas refuse those of earlier terms."""

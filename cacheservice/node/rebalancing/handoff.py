@@ -251,7 +251,7 @@ class Handoff:
                         by_node.setdefault(target, []).append(key)
             for node_id, wanted in by_node.items():
                 self._ownership.drop_stale(wanted)
-                await self._transfer.send(node_id, map(self._shard.full_state_of, wanted), term, if_room=True)
+                await self._transfer.send_states(node_id, wanted, term)
                 self._check(term)
             await asyncio.sleep(0)
             self._check(term)

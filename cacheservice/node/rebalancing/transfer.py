@@ -12,7 +12,7 @@ from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import ABSENCE, Change
+from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -53,10 +53,19 @@ class Transfer:
     async def send(self, node_id: str, changes: Iterable[Change], term: int, *, if_room: bool) -> list[str]:
         """Sends the node entries that were read in `term`, and returns the keys that it did not accept.
 
-        With `if_room`, it accepts only entries that evict nothing. Each batch is sent as soon as it has been
-        taken from `changes`.
+        With `if_room`, it accepts only entries that evict nothing.
         """
-        outgoing = batches(changes)
+        outgoing = ((self._unchanged(batch), size) for batch, size in batches(changes))
+        return await self._send_all(node_id, outgoing, term, if_room=if_room)
+
+    async def send_states(self, node_id: str, keys: Iterable[str], term: int) -> None:
+        """Sends `Shard.full_state_of` the keys, each read when its batch is sent. They evict nothing."""
+        await self._send_all(node_id, batches(map(self._shard.full_state_of, keys)), term, if_room=True)
+
+    async def _send_all(
+        self, node_id: str, outgoing: Iterator[tuple[list[Change], int]], term: int, *, if_room: bool
+    ) -> list[str]:
+        """Sends each batch as soon as it is taken from `outgoing`, so that no write comes in between."""
         refused: list[str] = []
         senders = (
             self._send_batches(node_id, outgoing, term, refused, if_room=if_room)
@@ -101,11 +110,15 @@ class Transfer:
         if_room: bool,
     ) -> None:
         for planned, size in outgoing:
-            batch = self._without_groups(self._unchanged(planned))
+            batch = self._without_groups(planned)
             if not batch:
                 continue
-            held = await self._hand_over(node_id, batch, size, term, if_room=if_room)
-            _check_durable(node_id, held)
+            try:
+                held = await self._hand_over(node_id, batch, size, term, if_room=if_room)
+                _check_durable(node_id, held)
+            except PeerUnreachable:
+                await self._pace(size)
+                raise
             self.accepted += len(held) - held.count(0)
             if 0 in held:
                 refused += [change.key for change, version in zip(batch, held, strict=True) if not version]
@@ -125,8 +138,9 @@ class Transfer:
                 sender_entries=len(self._shard.store),
                 timeout_ms=timeout_for_size_ms(TIMEOUT_MS, size),
             )
-        except PeerUnreachable as failure:
-            if failure.maybe_executed and term == self._in_flight.term:
+        except BaseException as failure:
+            may_arrive = not isinstance(failure, PeerUnreachable) or failure.maybe_executed
+            if may_arrive and term == self._in_flight.term:
                 self._agreement.end_term(term, node_id)
             else:
                 self._in_flight.release(delivery)
@@ -140,9 +154,7 @@ class Transfer:
         """Leaves out the entries that were replaced after they were read. Those writes went to all owners."""
         versions = self._shard.versions([change.key for change in changes])
         return [
-            change
-            for change, version in zip(changes, versions, strict=True)
-            if change.version == version or change.kind == ABSENCE
+            change for change, version in zip(changes, versions, strict=True) if change.version == version
         ]
 
     def _without_groups(self, changes: list[Change]) -> list[Change]:

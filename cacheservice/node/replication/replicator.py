@@ -160,6 +160,8 @@ class Replicator:
         changes = list(write.original)
         for row, change in enumerate(changes):
             if is_unbroken and self._ownership.is_primary(change.key):
+                if change.lease is not None:
+                    self._shard.leases.may_exist = True  # On a replica, which must be told of its end.
                 # The key may have been written again since, and that state includes this write.
                 changes[row] = self._shard.confirmation(change.key)
                 changes[row].carry(change.row)
@@ -195,6 +197,8 @@ class Replicator:
             by_node, write.groups = schedule.rounds[0], _Groups(groups, schedule.rounds[1:])
             for node_id, key in _keys_in(write, schedule.rounds[1:]):
                 self.in_flight.plan(delivery, node_id, key)
+            if schedule.is_reordered:
+                delivery.overtaken[delivery] = None
         self._send_round(write, by_node)
 
     def _complete_groups(self, write: _Write, rows_by_key: dict[str, list[int]]) -> dict[Group, list[int]]:
@@ -327,9 +331,20 @@ class Replicator:
         if again and any(write.changes[row].key in self._shard.unconfirmed.by_key for row in again):
             write.must_restart, again = True, []
         if again:
-            self._send(write, node_id, again, [self._shard.state_of(write.changes[row].key) for row in again])
+            self._send(write, node_id, again, self._states([write.changes[row].key for row in again]))
         elif not write.requests:
             self._end_round(write)
+
+    def _states(self, keys: list[str]) -> list[Change]:
+        """Returns the keys' states for one message. Those without room go as CHECKs, and so in the next."""
+        room = self._shard.max_response_bytes - sum([len(key) for key in keys])
+        states: list[Change] = []
+        for key in keys:
+            state = self._shard.confirmation(key)
+            check, state.delta = state.delta, None
+            room -= state.size
+            states.append(check if check is not None and room < 0 and states else state)
+        return states
 
     def _refused_strict(self, write: _Write, row: int, node_id: str) -> None:
         """Fails a strict change for which a replica has no room, unless it need only confirm the term.

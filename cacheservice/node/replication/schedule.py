@@ -15,6 +15,8 @@ class Schedule:
     def __init__(self, changes: Sequence[Change], first: dict[str, list[int]], max_bytes: int) -> None:
         """`first` has the rows of `changes` that belong to no group, by replica."""
         self.rounds = [first]
+        self.is_reordered = False
+        """Whether a change may follow a later one of its key."""
         self._sizes = [len(change.key) + (change.delta or change).size for change in changes]
         self._changes = changes
         self._max_bytes = max_bytes
@@ -37,6 +39,7 @@ class Schedule:
         """
         if self._fits(len(rows), self._size(rows)):
             return [rows]
+        self.is_reordered = True
         last = {self._changes[row].key: row for row in rows}
         superseded = [row for row in rows if row != last[self._changes[row].key]]
         parts: list[list[int]] = []

@@ -106,7 +106,7 @@ class _Account:
 class _History:
     """The records of one key, by request id."""
 
-    __slots__ = ("account", "base", "gap_until", "key", "last", "records", "updated")
+    __slots__ = ("account", "base", "gap_until", "key", "last", "records", "updated", "written")
 
     def __init__(self, key: str, account: _Account) -> None:
         self.key = key
@@ -118,6 +118,8 @@ class _History:
         self.base = 0
         self.gap_until = _NEVER
         """The key's completion records may be missing up to this time (ms), and up to serial `base`."""
+        self.written = 0
+        """The highest version of the entries that were replicated here together with these records."""
 
 
 class Completions:
@@ -289,6 +291,20 @@ class Completions:
         history.last = last
         self._charge_if_due(history.account, now)
 
+    def stored(self, key: str, version: int) -> None:
+        """Notes that the records which were just followed came with this version of the key's entry."""
+        history = self.histories.get(key)
+        if history is not None:
+            history.written = max(history.written, version)
+
+    def written(self, key: str) -> int:
+        """Returns the highest version that was `stored` in this term, or 0.
+
+        An older entry must not be stored even if that one is gone, because the records acknowledge retries.
+        """
+        history = self.histories.get(key)
+        return history.written if history is not None and history.written >= self._first_version else 0
+
     def backfill(self, key: str, sent: bytes, now: int) -> None:
         """Adds a key's missing completion records from a full copy that arrived after later writes."""
         history = self.histories.get(key)
@@ -339,7 +355,7 @@ class Completions:
         for record in retries.values():
             if not record.result.startswith(_UNKNOWN):
                 record.result = _UNKNOWN + record.result[1:]
-        history.records, history.last, history.base = retries, 0, 0
+        history.records, history.last, history.base, history.written = retries, 0, 0, 0
         history.updated = history.gap_until = max(history.gap_until, gap_until)
         self._append(history, 0, b"", now)  # Keeps the history, and so its gap, for the retention period.
 

@@ -811,6 +811,8 @@ class Shard:
             self.completions.backfill(change.key, change.completions, now)
         elif held == change.version:
             self.completions.follow(change.key, change.completions, now)
+            if not change.kind:
+                self.completions.stored(change.key, held)
         elif change.patch is None and change.kind != CHECK:  # Otherwise the whole entry will follow.
             self.completions.follow(change.key, change.completions, now)  # For the ids of retries.
             self.completions.lose(change.key, change.version, now)
@@ -849,6 +851,8 @@ class Shard:
         if packed is None:
             self.remove(key, version)
             return version
+        if current is None and (written := self.completions.written(key)) > version:
+            return written
         if change.patch is not None:
             packed = None if current is None else _patched(change.patch, packed, current)
             if packed is None:

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Set
 from cacheservice.node.rebalancing.handoff import HOT_QUARTERS, QUARTERS
 from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES
@@ -175,3 +176,12 @@ async def test_an_empty_cluster_grows_at_once() -> None:
     cluster.add("n2")
     async with asyncio.timeout(0.1):
         await cluster.settle()
+
+
+async def test_refused_batches_count_towards_the_rate() -> None:
+    cluster = await filled("n1", "n2", copies=2, size=1_000, rate=1_000)
+    node, began = cluster.nodes["n1"], cluster.clock.now_ms()
+    for _ in range(5):
+        with pytest.raises(PeerUnreachable):
+            await node.handoff._transfer.send("n2", [node.shard.state_of(KEYS[0])], 0, if_room=True)
+    assert cluster.clock.now_ms() - began >= 4_000

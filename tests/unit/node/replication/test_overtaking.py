@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.node.operations import Set, SetResult
+from cacheservice.node.operations import TO_LOAD, Get, Release, Set, SetResult, bytes_in
 from tests.unit.node.cluster import Cluster, keys_owned_by
 
 KEY, OTHER = keys_owned_by("n2", "n3")[:2]
@@ -60,3 +60,44 @@ async def test_writes_on_one_lane_take_one_request_each(cluster: Cluster) -> Non
     results = await asyncio.gather(*(cluster.one("n2", Set(KEY, b"v")) for _ in range(10)))
     assert all(isinstance(each, SetResult) for each in results)
     assert cluster.calls == [("n2", "n3", 1)] * 10
+
+
+async def test_a_retry_is_not_acknowledged_over_the_value_that_it_replaced(cluster: Cluster) -> None:
+    await send_old_value(cluster, "write", 100)
+    write = Set(KEY, b"new", ttl_ms=10, if_present=True)
+    write.request_id = 7
+    cluster.nodes["n2"].coordinator.spawn(cluster.one("n2", write))
+    await asyncio.sleep(0.02)
+    cluster.delays_ms = {"replicate": 5_000}  # The second confirmation.
+    await cluster.until(lambda: not cluster.delays_ms)
+    cluster.crash("n2")
+    result = await cluster.one("n3", write)
+    assert isinstance(result, SetResult)
+    assert (result.stored, await cluster.values("n3", [KEY])) == (True, [None])
+
+
+async def test_an_overtaken_lease_on_a_stale_entry_ends(cluster: Cluster) -> None:
+    await cluster.write("n2", KEY, b"stale", ttl_ms=10, stale_ms=60_000)
+    await asyncio.sleep(0.02)
+    cluster.delays_ms = {"replicate": 100}
+    granting = asyncio.create_task(cluster.one("n2", Get(KEY, lease=TO_LOAD)))
+    await cluster.until(lambda: not cluster.delays_ms)
+    [token] = cluster.nodes["n2"].shard.leases.state_of(KEY, 0).tokens
+    await asyncio.gather(granting, cluster.one("n2", Release(KEY, token)), cluster.write("n2", OTHER, b"v"))
+    assert not cluster.nodes["n3"].shard.leases.is_held(KEY)
+
+
+async def test_a_cancelled_batch_does_not_block_its_keys(cluster: Cluster) -> None:
+    (await send_old_value(cluster, "handoff", 100)).cancel()
+    await cluster.write("n2", KEY, b"new")
+
+
+@pytest.mark.parametrize("keys", [[KEY] * 6, keys_owned_by("n2", "n3")[:6]], ids=["one key", "many keys"])
+async def test_values_that_a_confirmation_lacks_fit_into_messages(cluster: Cluster, keys: list[str]) -> None:
+    primary = cluster.nodes["n2"]
+    primary.shard.max_response_bytes = 3_000
+    for key in keys:
+        primary.shard.apply(Set(key, bytes(1_000)))
+    cluster.requests.clear()
+    assert await primary.replicator.replicate(list(map(primary.shard.confirmation, keys)), 1_000) == [2] * 6
+    assert max(bytes_in(each.items) for each in cluster.requests) <= 3_000

@@ -127,6 +127,18 @@ async def test_a_batch_beyond_one_message_leaves_no_part() -> None:
     assert await cluster.values("n1", [A, B]) == [bytes(2_000), b"1"]
 
 
+async def test_a_batch_beyond_one_message_leaves_no_superseded_value() -> None:
+    cluster = await LossyCluster(RING).prepare()
+    node, cluster.response_ms = cluster.nodes["n2"], 100
+    await cluster.begin(f"MSET {A} 2 {B} 2")
+    node.shard.max_response_bytes = 3_000
+    rows = [(A, bytes(2_000), ttl_ms, 0) for ttl_ms in (0, 10)]
+    _, _, changes = node.shard.set_many(rows, with_changes=True)
+    assert await node.replicator.replicate(changes, 1_000) == [2, 2]
+    cluster.crash("n2")
+    assert await cluster.values("n1", [A, B]) == [None, b"2"]
+
+
 async def test_messages_and_memory_are_bounded() -> None:
     cluster = await LossyCluster(RING).prepare("n3")
     shard = cluster.nodes["n2"].shard
