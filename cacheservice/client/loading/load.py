@@ -37,8 +37,13 @@ class LoadResult(NamedTuple):
 
     value: bytes | None
     """The loaded value; None if the origin has none."""
-    is_outdated: bool
-    """Whether the key changed during the load, so that waiting callers must read it again."""
+    as_of: float
+    """When the value was last known to be current, in monotonic seconds. Later callers read again."""
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the key changed during the load, so that the value is current for no waiting caller."""
+        return self.as_of == -math.inf
 
 
 OnLost = Callable[[str, bytes, "asyncio.Future[LoadResult]"], None]

@@ -84,6 +84,8 @@ class _Wait:
     """Whether one of the callers has taken the lease that the task received."""
     latest: LeasedRead | None = None
     """The result of the most recent poll."""
+    polls: int = 0
+    """Number of polls that have been sent."""
     began_here: asyncio.Future[None] = field(default_factory=asyncio.Future)
     """Done when a load begins in this process: the lease's holder may be a thread that reports it late."""
 
@@ -229,7 +231,7 @@ class SingleFlight:
 
     async def _wait(self, key: str, seconds: float, enclosing: Sequence[Load]) -> bytes | Load | None:
         now = asyncio.get_running_loop().time
-        began = now()
+        began, called = now(), time.monotonic()
         throttle_timeout = THROTTLE_TIMEOUT_SECONDS if enclosing or seconds == math.inf else math.inf
         while (left := began + seconds - now()) > 0:
             load = self.in_flight.get(key)
@@ -237,7 +239,7 @@ class SingleFlight:
                 self._refuse_cycle(key, enclosing)
                 done, load = load.done, None
                 await asyncio.wait((done,), timeout=timeout_or_none(left))
-                if done.done() and not done.cancelled() and not (ended := _result(done)).is_outdated:
+                if done.done() and not done.cancelled() and (ended := _result(done)).as_of >= called:
                     return ended.value
                 continue
             if enclosing and now() - began >= NESTED_WAIT_SECONDS:
@@ -267,6 +269,7 @@ class SingleFlight:
         if wait is None:
             wait = self._waits[key] = _Wait(asyncio.create_task(self._poll_remote(key, left)))
             wait.task.add_done_callback(consume_exception)
+        earlier_polls = wait.polls
         wait.callers += 1
         wait.is_wanted.set()
         try:
@@ -293,7 +296,8 @@ class SingleFlight:
         if found.token and not wait.is_claimed:
             wait.is_claimed = True
             return self._begin(key, found)
-        return found
+        # A poll that was sent before this caller came may have read a value that was deleted since.
+        return None if found.is_servable and wait.polls == earlier_polls else found
 
     async def finish(
         self,
@@ -313,12 +317,13 @@ class SingleFlight:
         for load, is_cached in zip(loads, cached, strict=True):
             if not is_cached:
                 self.release_lease(load.key, load.token)
+        sent = time.monotonic()
         outdated = await self._leases.fill(to_fill, options)
         for load, value in loaded:
             self._errors.forget(load.key)
             self._end(load)
             if not load.done.done():
-                load.done.set_result(LoadResult(value, load.key in outdated))
+                load.done.set_result(LoadResult(value, -math.inf if load.key in outdated else sent))
 
     async def fail(self, load: Load, error: BaseException | None) -> LeasedRead | None:
         """Releases the lease because the load failed, or because no caller wants it any more (None).
@@ -328,12 +333,13 @@ class SingleFlight:
         """
         if load.is_orphaned:
             error = None
+        sent = time.monotonic()
         fallback = await self._leases.release(load.key, load.token, error)
         self._end(load)
         if load.done.done():
             return fallback
         if fallback is not None:
-            load.done.set_result(LoadResult(fallback.value, is_outdated=False))
+            load.done.set_result(LoadResult(fallback.value, sent))
         elif error is None:
             load.done.cancel()
         else:
@@ -467,6 +473,7 @@ class SingleFlight:
                 and wait.callers
                 and (left := (deadline if found.failure is None else throttle_deadline) - loop.time()) > 0
             ):
+                wait.polls += 1
                 wait.latest = found = await self._read_waiting(key, min(left, LONG_POLL_SECONDS))
                 if found.is_pending:
                     pause = pauses.next() * (1 if found.failure is None else THROTTLED_BACKOFF_FACTOR)
