@@ -250,6 +250,21 @@ def without_expired(changes: list[Change], now: int) -> list[Change]:
     return [change for change in changes if (packed := change.packed) is None or packed >= dead]
 
 
+def replay_expired(shard: Shard, changes: list[Change], now: int) -> list[Change]:
+    """Discards what the expired entries have replaced, and returns the other changes.
+
+    Storing them would take the room of live entries, with which they never shared the memory.
+    """
+    dead = dead_before(now + 1)
+    for change in changes:
+        packed = change.packed
+        if packed is not None and packed < dead:
+            shard.version_above(change.version)
+            if 0 < shard.version(change.key) < change.version:
+                shard.discard(change.key, is_replaced=True)
+    return without_expired(changes, now)
+
+
 def tombstone_row(key: str, version: int) -> SnapshotRow:
     return key, _VERSION.pack(version)
 
@@ -327,7 +342,7 @@ class SkippedEntries:
 
     def add_refused(self, shard: Shard, changes: Sequence[Change], versions: Sequence[int]) -> None:
         """Counts the entries that the shard rejected (their item in `versions` is 0), and oversized
-        values."""
+        values. A rejected durable entry is treated as evicted, so that its predecessor does not stay."""
         limit = self._max_value_bytes
         for index, change in enumerate(changes):
             key, packed = change.key, change.packed
@@ -339,12 +354,16 @@ class SkippedEntries:
                 continue
             if shard.fences.covers(key, packed):
                 continue
+            part = _part(shard, key)
+            if shard.namespaces.awaits_disk(key) and not shard.holds(key, change.version):
+                part.drop(key)  # It is counted below, and not as an eviction.
+                part.evict(key)
             if change.version > shard.latest_version and shard.too_far_ahead:
                 self.add(FUTURE_VERSION, 1)
             else:
-                self.add(TOO_LARGE if len(packed) > _limit(shard, key) else NO_ROOM, 1)
+                self.add(TOO_LARGE if len(packed) > part.max_bytes else NO_ROOM, 1)
 
 
-def _limit(shard: Shard, key: str) -> int:
+def _part(shard: Shard, key: str) -> Store:
     parts = shard.store.parts
-    return parts.get(namespace_of(key), parts[""]).max_bytes
+    return parts.get(namespace_of(key), parts[""])

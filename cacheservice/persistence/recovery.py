@@ -49,6 +49,7 @@ from cacheservice.persistence.blocks import (
     SnapshotTime,
     changes_from,
     fence_from,
+    replay_expired,
     restored_changes,
     without_expired,
 )
@@ -277,6 +278,7 @@ async def _replay(
                 for change in changes:
                     node.shard.discard(change.key, is_replaced=True)
             if block.kind != DROPPED:
+                changes = replay_expired(node.shard, changes, clock.now_ms())
                 left_out.add_refused(node.shard, changes, node.shard.merge_many(changes))
     return has_any
 

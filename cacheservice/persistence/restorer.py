@@ -89,6 +89,11 @@ class RecoveryFiles:
     def paths(self) -> list[Path]:
         return [file.path for file in (self.snapshot, *self.journals) if file is not None]
 
+    @property
+    def has_other_layout(self) -> bool:
+        """Whether the memory settings have changed since the newest file was written."""
+        return self._folder.inventory.has_other_layout(self.paths[-1])
+
     def __str__(self) -> str:
         return format_list(self.paths)
 
@@ -391,6 +396,7 @@ class Restorer:
         journaled = ((time, outdated.filter(block)) for time, block in found.changes())
         changes = await files.enter_async_context(aclosing(_read(journaled)))
         background = await restore(node, self._clock, taken, blocks, timeout_ms, changes, left_out)
+        self._check_losses(node.shard, found)
         self.stats.entries = len(node.shard.store)
         self._background = background
         await in_thread(found.keep_if_partly_restored, left_out.by_reason, has_unread=background is not None)
@@ -404,6 +410,22 @@ class Restorer:
             self._restore_in_background(background, found, began, files.pop_all())
         )
         return True
+
+    def _check_losses(self, shard: Shard, found: RecoveryFiles) -> None:
+        """Raises UnusableFiles if durable entries were left out, other than by the evictions of a full cache.
+
+        The node would count as in sync without them, and its journal would drop them for good.
+        """
+        lost = [key for key in self._evicted if shard.namespaces.awaits_disk(key) and not shard.knows(key)]
+        if not lost or self._config.skip_unusable_files:
+            return
+        is_behind = FUTURE_VERSION in self.stats.left_out.by_reason
+        if is_behind or found.has_other_layout:
+            raise UnusableFiles(
+                f"cannot start, because it would lose {len(lost):,} durable entries of {found}: "
+                f"{FUTURE_VERSION if is_behind else NO_ROOM}. These files are unchanged. Correct the cause, "
+                "or give the entries up by starting once with --skip-unusable-files true"
+            )
 
     async def _check_gap(self, node: Node, folder: DataFolder) -> bool:
         """Records which namespaces are durable now, and returns whether the files may lack their writes."""

@@ -326,10 +326,11 @@ class Invalidations:
         for _, group in groupby(fences, lambda fence: (fence.kind, fence.version)):
             together = list(group)
             if new := list(filter(self._shard.fence, together)):
-                durable = self._wait_durable(new, self._forward_timeout_ms) or durable
                 sweeps.append(self._remove(new))
             elif together[0].version > self._shard.latest_version:
                 raise NotReady("this node's clock is too far behind to apply the invalidation")
+            # A known fence may still be on its way to the disk.
+            durable = self._wait_durable(together, self._forward_timeout_ms) or durable
             has_known |= new != together
             if len(sweeps) == CONCURRENT_SWEEPS:
                 removed += await sweeps.pop(0)

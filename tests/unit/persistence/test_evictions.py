@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
-from cacheservice.clock import SystemClock
+import pytest
+
+from cacheservice.clock import ManualClock, SystemClock
+from cacheservice.node.operations import Get, Set
 from cacheservice.node.shard.quotas import Quota, Quotas
+from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.persistence.files import UnusableFiles
 from tests.unit.persistence.lives import KEYS, life
 
 
@@ -22,12 +29,73 @@ async def test_an_entry_that_a_quota_has_evicted_stays_out(tmp_path: Path) -> No
         assert node.held() == KEYS[1:]
 
 
-async def test_an_entry_that_a_restore_has_evicted_stays_out(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@pytest.mark.parametrize(
+    "mistake", [{"max_memory": 1 << 20}, {"clock": ManualClock(wall_ms=10**9)}], ids=["memory", "clock"]
+)
+async def test_a_restore_gives_entries_up_only_if_asked_and_then_for_good(
+    tmp_path: Path, has_snapshot: bool, mistake: dict[str, Any]
+) -> None:
     async with life(tmp_path) as node:
-        for key in KEYS:
-            await node.set(key, 300_000)
-    async with life(tmp_path, max_memory=1 << 20) as node:
+        for size in (1, 300_000):
+            for key in KEYS:
+                await node.set(key, size)
+        if has_snapshot:
+            await node.snapshot()
+    for _ in range(2):
+        with pytest.raises(UnusableFiles, match="durable entries"):
+            async with life(tmp_path, **mistake):
+                pass
+    async with life(tmp_path) as node:
+        assert node.held() == KEYS
+    async with life(tmp_path, skip_unusable_files=True, **mistake) as node:
         held = node.held()
-        assert 0 < len(held) < len(KEYS)
+        assert len(held) < len(KEYS)
     async with life(tmp_path) as node:
         assert node.held() == held
+
+
+async def test_expired_entries_of_a_journal_take_no_room(tmp_path: Path) -> None:
+    clock, value = ManualClock(), bytes(100_000)
+    async with life(tmp_path, clock=clock, max_memory=1 << 20) as node:
+        shard = node.node.shard
+        for key in KEYS:
+            for number in range(10):
+                shard.apply(Set(f"{key}{number}", value, ttl_ms=1_000))
+                await node.flush()
+                clock.advance(5_000)
+                shard.get(Get(f"{key}{number}"))
+            shard.apply(Set(key, value))
+        assert node.held() == KEYS
+    async with life(tmp_path, clock=clock, max_memory=1 << 20) as node:
+        assert node.held() == KEYS
+
+
+async def test_a_repeated_fence_is_not_confirmed_before_it_is_on_the_disk(tmp_path: Path) -> None:
+    async with life(tmp_path) as node:
+        fence = Fence(FenceKind.PREFIX, "first", node.node.shard.next_version())
+        node.node.shard.fence(fence)
+        repeat = asyncio.create_task(node.node.invalidations.apply([fence]))
+        await asyncio.sleep(0)
+        assert not repeat.done()
+        await node.flush()
+        await repeat
+
+
+async def test_an_expired_entry_of_a_journal_still_replaces_its_predecessor(tmp_path: Path) -> None:
+    clock = ManualClock()
+    async with life(tmp_path, clock=clock) as node:
+        await node.set("first")
+        node.node.shard.apply(Set("first", b"new", ttl_ms=1_000))
+    clock.advance(5_000)
+    async with life(tmp_path, clock=clock) as node:
+        assert not node.held()
+
+
+async def test_an_entry_of_a_snapshot_that_found_no_room_stays_out(tmp_path: Path) -> None:
+    async with life(tmp_path) as node:
+        await node.set("first", 2 << 20)
+        await node.snapshot()
+    for max_memory in (1 << 20, 1 << 24):
+        async with life(tmp_path, max_memory=max_memory, skip_unusable_files=True) as node:
+            assert not node.held()

@@ -257,7 +257,7 @@ async def test_entries_without_room_are_counted(
             await node.set(key, 100_000)
         if has_snapshot:
             await node.snapshot()
-    async with life(tmp_path, max_memory=1 << 20) as node:
+    async with life(tmp_path, max_memory=1 << 20, skip_unusable_files=True) as node:
         missing = len(keys) - len(node.held(keys))
         assert node.snapshots.stats.restored.left_out.by_reason == {NO_ROOM: missing, TOO_LARGE: 1}
     assert f"left out {missing} entries of {tmp_path}" in warnings(caplog)
@@ -371,7 +371,11 @@ async def test_a_copy_of_the_current_snapshot_that_was_put_back_stays(folder: Pa
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"journal": "none"}, {"journal": "none", "restore_timeout_seconds": 0, "snapshot_seconds": 0}],
+    [
+        {"skip_unusable_files": True},
+        {"journal": "none"},
+        {"journal": "none", "restore_timeout_seconds": 0, "snapshot_seconds": 0},
+    ],
     ids=["with journal", "snapshot", "background restore"],
 )
 async def test_files_that_do_not_fit_into_less_memory_stay_across_restarts(
@@ -396,7 +400,7 @@ async def test_files_stay_if_the_clock_is_too_far_behind_to_restore_them(
 ) -> None:
     paths = [last(folder, "*.snapshot"), last(folder, "*.journal")]
     monkeypatch.setattr("tests.unit.persistence.lives.SystemClock", lambda: ManualClock(wall_ms=10**9))
-    assert await go_on(folder) == []
+    assert await go_on(folder, skip_unusable_files=True) == []
     assert all(path.exists() for path in paths)
 
 
