@@ -40,6 +40,8 @@ REPEATABLE: dict[str, Call] = {
 
 def expire_lost_invalidations(cache: Client) -> None:
     cache._inspect(lambda router: router.abandoned.calls.clear())
+    for invalidation in cache._failed_invalidations._failed:
+        invalidation.live_until = 0
 
 
 @pytest.fixture
