@@ -103,7 +103,8 @@ def test_a_pod_knows_who_and_where_it_is(objects: list[Object]) -> None:
     found = settings(objects, **zone)
     assert (found.node_id, found.failure_domain, found.zone) == ("cacheservice-0", "node-1", "zone-1")
     assert settings(objects).zone == ""
-    assert settings(objects, **{"metadata.labels['apps.kubernetes.io/pod-index']": "2"}).ordinal == 2
+    third = {"metadata.name": "cacheservice-2", "metadata.labels['apps.kubernetes.io/pod-index']": "2"}
+    assert settings(objects, **third).ordinal == 2
     assert found.cluster_id == "shop.cacheservice-headless"
 
 
