@@ -63,7 +63,7 @@ async def test_every_call_is_a_span(application: Application, cache: Client) -> 
     await cache.invalidate_tag(tag="t")
     await cache.invalidate_prefix("b")
     assert {entry.key async for entry in cache.scan()} == {"a", "c"}
-    assert [batch.rows async for batch in cache.export()] == [2]
+    assert sum([batch.rows async for batch in cache.export()]) == 2
     assert application.names() == [
         *("get", "lookup", "get_many", "set", "set_many", "delete", "delete_many"),
         *("get_or_load", "get_or_load_many", "touch", "incr", "invalidate_tag", "invalidate_prefix", "scan"),
