@@ -51,6 +51,7 @@ from cacheservice.node.outbox.recorder import Recorder
 from cacheservice.node.replication.replicator import Acks, Replicator
 from cacheservice.node.shard import transactions
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes
+from cacheservice.node.shard.completions import is_verdict
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.response_size import (
@@ -183,9 +184,9 @@ class Primary:
                 positions.append(position)
             elif self._needs_confirmation(operation, result) and positions[-1:] != [position]:
                 unchanged.add(position)
-                for key in keys_of((operation,)):
-                    changes.append(self._shard.confirmation(key))
-                    positions.append(position)
+                confirmations = self._confirmations(operation, result)
+                changes += confirmations
+                positions += [position] * len(confirmations)
             results.append(result)
         if not changes:
             return results
@@ -292,11 +293,20 @@ class Primary:
             return not isinstance(result, Unavailable)
         if isinstance(result, GetResult):
             return result.lease is not None and self._ownership.needs_replication
-        if isinstance(operation, ReadCollection) or isinstance(result, CacheServiceError):
-            return False
+        if isinstance(result, CacheServiceError):
+            return is_verdict(result) and is_read_modify_write(operation)
         if isinstance(operation, (Renew, Release, Set, WriteCollection)) and operation.lease_token:
             return self._ownership.needs_replication
         return is_read_modify_write(operation)
+
+    def _confirmations(self, operation: Operation, result: Result) -> list[Change]:
+        keys, shard = keys_of((operation,)), self._shard
+        if not isinstance(result, CacheServiceError):
+            return [shard.confirmation(key) for key in keys]
+        # An invalid operation may name keys of other primaries, whose state this node must not send.
+        return [
+            shard.confirm_error(operation, key, result) for key in keys if self._ownership.is_primary(key)
+        ]
 
     def _complete(
         self,

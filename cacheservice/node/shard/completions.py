@@ -17,6 +17,7 @@ drops its records, and is incomplete for that key until it gets a copy. It keeps
 
 from __future__ import annotations
 
+import json
 from collections import deque
 from collections.abc import Sequence
 from functools import cache
@@ -26,7 +27,19 @@ from zlib import crc32
 
 from mypy_extensions import mypyc_attr
 
-from cacheservice.errors import InvalidArgument, OutcomeUnknown, Overloaded
+from cacheservice.errors import (
+    CacheServiceError,
+    CollectionTooLarge,
+    CounterOverflow,
+    EntryTooLarge,
+    FailedPrecondition,
+    InvalidArgument,
+    NamespaceFull,
+    NotACounter,
+    OutcomeUnknown,
+    Overloaded,
+    WrongKind,
+)
 from cacheservice.limits import MAX_ATTEMPT_SECONDS
 from cacheservice.node.budgets import Budgets, text_bytes
 from cacheservice.node.operations import (
@@ -241,6 +254,19 @@ class Completions:
         self._charge_if_due(history.account, now)
         return header + result
 
+    def add_error(
+        self, retry: KeyWrite | Transaction, key: str, error: CacheServiceError, version: int, now: int
+    ) -> bytes:
+        """Records the error of a retry like a result, if it `is_verdict`. Returns the replicas' update."""
+        if not is_verdict(error) or self.result(key, retry.request_id) is not None:
+            return self.unchanged(key, now)
+        try:
+            self.admit_retry(retry, now)
+        except Overloaded:  # It was invalid before `recall` could refuse it, and so are its other attempts.
+            return self.unchanged(key, now)
+        details = json.dumps([error.reason, error.message, error.metadata]).encode()
+        return self.add(key, retry.request_id, as_retried(_pack_result(b"e", 0, 0) + details), version, now)
+
     def unchanged(self, key: str, now: int) -> bytes:
         """Returns the message that tells replicas that a write has added no completion record."""
         history = self.histories.get(key)
@@ -448,6 +474,22 @@ _pack_result: Final = _RESULT.pack
 _RATE_LIMIT: Final = Struct("<?QQ")
 _SIZE: Final = Struct("<I")
 _COLLECTION: Final = Struct("<BI")
+_VERDICTS: Final[list[type[CacheServiceError]]] = [
+    CollectionTooLarge,
+    CounterOverflow,
+    EntryTooLarge,
+    FailedPrecondition,
+    InvalidArgument,
+    NamespaceFull,
+    NotACounter,
+    WrongKind,
+]
+_VERDICT_BY_REASON: Final = {verdict.reason: verdict for verdict in _VERDICTS}
+
+
+def is_verdict(error: CacheServiceError) -> bool:
+    """Whether an error may depend on the entries, and tells the caller that its write has no effect."""
+    return error.reason in _VERDICT_BY_REASON
 
 
 def pack_result(result: Success) -> bytes:
@@ -482,7 +524,7 @@ def _is_retried(packed: bytes) -> bool:
 
 
 def unpack_result(operation: Write, packed: bytes) -> Success:
-    """Decodes a recorded result for a retry.
+    """Decodes a recorded result for a retry, or raises the recorded error.
 
     Raises InvalidArgument if it is of another kind of write, and OutcomeUnknown if only its id was kept.
     """
@@ -490,6 +532,9 @@ def unpack_result(operation: Write, packed: bytes) -> Success:
     if kind == _UNKNOWN:
         raise OutcomeUnknown("another attempt of this write came first, and its result is lost")
     kind = kind.lower()
+    if kind == b"e" and not isinstance(operation, Delete):  # Deletions cannot fail, so this would revoke.
+        reason, message, metadata = json.loads(packed[_RESULT.size :])
+        raise _VERDICT_BY_REASON[reason](message, **metadata)
     if kind == b"i" and isinstance(operation, Increment):
         return IncrementResult(number, version)
     if kind == b"s" and isinstance(operation, Set):

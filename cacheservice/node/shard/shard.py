@@ -7,7 +7,14 @@ from random import Random
 from typing import Final, cast
 
 from cacheservice.clock import Clock, HybridLogicalClock
-from cacheservice.errors import InvalidArgument, NamespaceFull, Overloaded, ResourceExhausted, WrongKind
+from cacheservice.errors import (
+    CacheServiceError,
+    InvalidArgument,
+    NamespaceFull,
+    Overloaded,
+    ResourceExhausted,
+    WrongKind,
+)
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.edit import Edit, Part, Patch
@@ -925,6 +932,14 @@ class Shard:
             change.delta = Change(
                 key, change.version, None, kind=CHECK, completions=change.completions, lease=change.lease
             )
+        return change
+
+    def confirm_error(self, operation: Operation, key: str, error: CacheServiceError) -> Change:
+        """Returns the `confirmation` for a failed operation. Other attempts of a retry will fail alike."""
+        change = self.confirmation(key)
+        if isinstance(operation, Write) and operation.request_id and operation.first_sent_at is not None:
+            now = self._clock.now_ms()
+            change.attach(self.completions.add_error(operation, key, error, self._versions.next(), now))
         return change
 
     def discard(self, key: str, *, is_replaced: bool = False) -> None:

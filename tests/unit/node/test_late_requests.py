@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, NotReady
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, NotACounter, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Set, SetResult
+from cacheservice.node.operations import Delete, Increment, Set, SetResult
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.node.tasks import resolve
 from tests.unit.node.cluster import Cluster, key_owned_by
@@ -93,3 +93,22 @@ async def test_an_invalidation_that_stalls_past_its_deadline_removes_nothing(clu
     with pytest.raises(DeadlineExceeded):
         await stalled
     assert await cluster.values("n2", ["k"]) == [b"later"]
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+async def test_an_overtaken_attempt_gets_the_error_of_its_retry(cluster: Cluster, fails_over: bool) -> None:
+    key = key_owned_by("n2", "n3")
+    first, retry, revocation = Increment(key), Increment(key), Delete(key, if_version=1)
+    first.request_id = retry.request_id = revocation.request_id = 7
+    retry.retry_window_ms = revocation.retry_window_ms = 1
+    await cluster.write("n2", key, b"text")
+    error = await cluster.one("n2", retry)
+    assert isinstance(error, NotACounter)
+    await cluster.write("n2", key, b"5")
+    if fails_over:
+        await cluster.exclude("n2")
+    late = await cluster.one("n3", first)
+    assert isinstance(late, NotACounter)
+    assert (late.message, late.metadata) == (error.message, error.metadata)
+    assert isinstance(await cluster.one("n3", revocation), InvalidArgument)
+    assert await cluster.values("n3", [key]) == [b"5"]

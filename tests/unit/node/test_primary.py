@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from cacheservice.clock import ManualClock
-from cacheservice.errors import NotReady, OutcomeUnknown, TooFewMembers
+from cacheservice.errors import FailedPrecondition, NotReady, OutcomeUnknown, TooFewMembers
 from cacheservice.node.cluster.agreement import LEASE_MS
 from cacheservice.node.cluster.peers import RequestBudget
-from cacheservice.node.operations import Delete, Get, Increment, Set
+from cacheservice.node.operations import Delete, Get, Increment, RateLimit, Set
 from tests.unit.node.cluster import Cluster, key_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -29,6 +29,16 @@ async def test_a_deposed_primary_acknowledges_nothing(cluster: Cluster) -> None:
     assert isinstance(await cluster.one("n2", Get(KEY)), NotReady)
     await cluster.heal()
     assert await cluster.values("n2", [KEY]) == [b"5"]
+
+
+@pytest.mark.parametrize("old", [b"text", b"9223372036854775807"])
+async def test_a_deposed_primary_reports_no_error_about_its_old_value(cluster: Cluster, old: bytes) -> None:
+    await cluster.write("n2", KEY, old)
+    assert isinstance(await cluster.one("n2", Increment(KEY)), FailedPrecondition)
+    await cluster.exclude("n2")
+    await cluster.one("n3", Delete(KEY))
+    results = await cluster.execute("n2", Increment(KEY), RateLimit(KEY, 1, 1_000, 1))
+    assert [type(each) for each in results] == [NotReady, NotReady]
 
 
 async def test_a_lone_node_needs_no_heartbeats() -> None:
