@@ -258,6 +258,8 @@ class Restorer:
         folder, is_restored = self._folder, False
         if folder is None:
             return False
+        # Versions are fencing tokens. The files lack those of expired entries, and the clock may be behind.
+        node.shard.version_above(folder.manifest.content.version)
         node.shard.report_evictions(self._evicted.add)
         recovery = Recovery(node, self._clock, members)
         await recovery.poll()

@@ -377,7 +377,7 @@ class Snapshots:
         if self._journal is not None and self.stats.journal.is_failing:
             await asyncio.shield(self._journal.flush())  # Records that it drops now are in this snapshot.
         began = self._clock.now_ms()
-        taken, version = SnapshotTime.of(self._clock), node.shard.next_version()
+        taken = SnapshotTime.of(self._clock)
         begun: list[SnapshotWriter] = []
         dictionaries: dict[str, Dictionary] = {}
         if intent_log:
@@ -391,6 +391,7 @@ class Snapshots:
                     await self._journal.begin_next(writer)
                     if node.agreement.has_journal_gap or self.stats.journal.is_failing:
                         await in_thread(folder.mark_gap, taken)  # This snapshot does not close the gap.
+                version = node.shard.next_version()  # Above all in the journals that this snapshot replaces.
                 async with aclosing(capture(node.shard, self._clock, dictionaries, yield_cpu)) as blocks:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
