@@ -43,6 +43,9 @@ class Fill(NamedTuple):
 class FillOutcome(Enum):
     STORED = auto()
     NOT_STORED = auto()
+    """Current, but an absence without a time to live."""
+    UNCONFIRMED = auto()
+    """Not stored, because the node cannot tell whether the key has changed during the load."""
     OUTDATED = auto()
     """Not stored, because the key was written, deleted or invalidated during the load."""
 
@@ -111,7 +114,9 @@ class ValueBackend:
 def _outcome(response: pb.SetResponse) -> FillOutcome:
     if response.reason == pb.NOT_STORED_REASON_LEASE_VOID:
         return FillOutcome.OUTDATED
-    return FillOutcome.STORED if response.outcome == pb.SET_OUTCOME_STORED else FillOutcome.NOT_STORED
+    if response.reason == pb.NOT_STORED_REASON_NO_TTL:
+        return FillOutcome.NOT_STORED
+    return FillOutcome.STORED if response.outcome == pb.SET_OUTCOME_STORED else FillOutcome.UNCONFIRMED
 
 
 def _set_request(fill: Fill) -> pb.SetRequest:

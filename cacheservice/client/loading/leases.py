@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
@@ -49,15 +51,13 @@ class LeaseKeeper:
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_closed = False
 
-    async def fill(self, loaded: Sequence[tuple[Load, bytes | None]], options: CachingOptions) -> set[str]:
+    async def fill(self, loaded: Sequence[tuple[Load, bytes | None]], options: CachingOptions) -> None:
         """Stores the loaded values under their leases; None records that there is no such value.
 
-        Returns the keys whose values the nodes rejected as outdated.
+        Sets each load's `is_cached` and `as_of` from the node's response.
         """
-        outdated: set[str] = set()
         for start in range(0, len(loaded), MAX_BATCH):
-            outdated |= await self._fill(loaded[start : start + MAX_BATCH], options)
-        return outdated
+            await self._fill(loaded[start : start + MAX_BATCH], options)
 
     async def release(self, key: str, token: bytes, error: BaseException | None = None) -> LeasedRead | None:
         """Ends the lease because the load failed (with `error`) or is not wanted any more.
@@ -132,9 +132,9 @@ class LeaseKeeper:
                 return None
         return error
 
-    async def _fill(self, loaded: Sequence[tuple[Load, bytes | None]], options: CachingOptions) -> set[str]:
+    async def _fill(self, loaded: Sequence[tuple[Load, bytes | None]], options: CachingOptions) -> None:
         fills = [Fill(load.key, load.token, data, options, load.seconds()) for load, data in loaded]
-        outdated = set()
+        sent = time.monotonic()
         try:
             outcomes = await self._store(fills, 0)
         except (Unavailable, DeadlineExceeded, Overloaded) as error:
@@ -146,8 +146,9 @@ class LeaseKeeper:
             for (load, _), outcome in zip(loaded, outcomes, strict=True):
                 load.is_cached = outcome is FillOutcome.STORED
                 if outcome is FillOutcome.OUTDATED:
-                    outdated.add(load.key)
-        return outdated
+                    load.as_of = -math.inf
+                elif outcome in (FillOutcome.STORED, FillOutcome.NOT_STORED):
+                    load.as_of = sent
 
     async def _store_later(self, fills: Sequence[Fill]) -> None:
         if error := await self._retry(partial(self._store, fills)):

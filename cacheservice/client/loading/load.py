@@ -78,6 +78,10 @@ class Load:
     """
     is_cached: bool = False
     """Whether a node had stored the value when the load ended."""
+    as_of: float = 0
+    """The `LoadResult.as_of` so far: the start of the load, until a node confirms its lease."""
+    has_rival: bool = False
+    """For a load without a lease: whether a node has since told a caller to wait for the lease's holder."""
 
     def seconds(self, clock: Callable[[], float] = time.perf_counter) -> float:
         """Returns the duration of the load so far, in seconds.

@@ -206,6 +206,8 @@ class SingleFlight:
                 acquired.failed.append(self._errors.failed(key, found.failure))
             else:
                 self._record_throttling(found)
+                if load := self.in_flight.get(key):
+                    load.has_rival = True
                 acquired.awaited.append(key)
         return acquired
 
@@ -317,13 +319,14 @@ class SingleFlight:
         for load, is_cached in zip(loads, cached, strict=True):
             if not is_cached:
                 self.release_lease(load.key, load.token)
-        sent = time.monotonic()
-        outdated = await self._leases.fill(to_fill, options)
+            if not (is_cached if load.token else load.has_rival):
+                load.as_of = time.monotonic()  # No node can confirm it. Sharing it protects the origin.
+        await self._leases.fill(to_fill, options)
         for load, value in loaded:
             self._errors.forget(load.key)
             self._end(load)
             if not load.done.done():
-                load.done.set_result(LoadResult(value, -math.inf if load.key in outdated else sent))
+                load.done.set_result(LoadResult(value, load.as_of))
 
     async def fail(self, load: Load, error: BaseException | None) -> LeasedRead | None:
         """Releases the lease because the load failed, or because no caller wants it any more (None).
@@ -393,6 +396,7 @@ class SingleFlight:
                 key, found.token, current, done, self._lost, found.lease_ms / 1_000, found.recently_changed
             )
             self._start_renewing()
+        load.as_of = time.monotonic()
         self.in_flight[key] = load
         if wait := self._waits.get(key):
             wait.began_here.set_result(None)

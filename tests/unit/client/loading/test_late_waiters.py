@@ -1,17 +1,20 @@
 """A caller that waits for a load must not get a value that was replaced before it came."""
 
 import asyncio
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from cacheservice.client.batching.batch import LeasedRead
-from cacheservice.client.loading.leases import LeaseKeeper
+from cacheservice.client.loading.backend import FillOutcome, ValueBackend
+from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.single_flight import SingleFlight
+from cacheservice.errors import EntryTooLarge, Unavailable
+from cacheservice.v1 import cache_pb2 as pb
 
 
 @pytest.mark.parametrize("delayed", ["poll", "fill"])
-async def test_a_late_waiter_reads_again(delayed: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_late_waiter_reads_again(delayed: str) -> None:
     executed, arrives, stored = asyncio.Event(), asyncio.Event(), b"old"
 
     async def poll(*_: object) -> LeasedRead:
@@ -20,12 +23,11 @@ async def test_a_late_waiter_reads_again(delayed: str, monkeypatch: pytest.Monke
         await arrives.wait()
         return found
 
-    async def fill(*_: object) -> set[str]:
+    async def fill(*_: object) -> list[FillOutcome]:
         await poll()
-        return set()
+        return [FillOutcome.STORED]
 
-    monkeypatch.setattr(LeaseKeeper, "fill", fill)
-    flight = SingleFlight(Mock(wait=poll), Mock(is_enabled=False))
+    flight = SingleFlight(Mock(wait=poll, store=fill), Mock(is_enabled=False))
     async with asyncio.TaskGroup() as tasks:
         if delayed == "poll":
             tasks.create_task(flight.wait("k", None))
@@ -38,3 +40,28 @@ async def test_a_late_waiter_reads_again(delayed: str, monkeypatch: pytest.Monke
         arrives.set()
     await flight.close()
     assert late.result() == b"new"
+
+
+@pytest.mark.parametrize(
+    ("fill", "expected"),
+    [
+        (pb.SetResponse(outcome=pb.SET_OUTCOME_STORED), b"loaded"),
+        (pb.SetResponse(reason=pb.NOT_STORED_REASON_NO_TTL), b"loaded"),
+        (pb.SetResponse(reason=pb.NOT_STORED_REASON_LEASE_UNKNOWN), b"new"),
+        (Unavailable("no response"), b"new"),
+        (EntryTooLarge("no room"), b"new"),
+        pytest.param(None, b"new", id="begun in an outage"),
+    ],
+)
+async def test_a_waiter_shares_only_a_load_that_a_node_has_confirmed(fill: object, expected: bytes) -> None:
+    poll = AsyncMock(return_value=pb.GetResponse(outcome=pb.GET_OUTCOME_HIT, value=b"new"))
+    execute = AsyncMock(side_effect=[fill, pb.ReleaseLeaseResponse()])
+    flight = SingleFlight(ValueBackend(Mock(), Mock(), poll, execute), Mock(is_enabled=False))
+    reads = {} if fill is None else {"k": LeasedRead(None, False, token=b"t", lease_ms=60_000)}
+    first = await flight.acquire(["k"], reads)
+    assert (await flight.acquire(["k"], {"k": LeasedRead(None, False)})).awaited == ["k"]
+    late, _ = await asyncio.gather(
+        flight.wait("k", None), flight.finish(first.loads, [b"loaded"], CachingOptions(), [True])
+    )
+    await flight.close()
+    assert late == expected
