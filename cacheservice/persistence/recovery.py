@@ -111,7 +111,7 @@ class Recovery:
         loading = [each.node_id for each in starting if each.snapshot and each.node_id not in loaded]
         present = {self._node.node_id, *(each.node_id for each in starting)}
         voters = dict(latest.volatile.voters[-1] if latest.term else ())
-        witnesses = {*voters, self._node.agreement.founder} - {""}
+        witnesses = {*voters, *self._node.agreement.initial_pods[:1]}
         needs_voters = any(each.restored and not each.trusts_snapshot for each in statuses.values())
         absent = sorted((witnesses if needs_voters else latest.seats.keys()) - present)
         # Snapshots count only with all voters. But a majority must serve its other keys.
@@ -140,7 +140,7 @@ class Recovery:
         node.agreement.trusts_snapshot = allows_stale
         if node.node_id in self._saved.members:
             node.ownership.served_under = self._saved
-            if node.agreement.founder and not allows_stale:
+            if node.agreement.initial_pods and not allows_stale:
                 # Another cluster exists only if the founder has lost its disk, with unknown writes.
                 node.reconciliation.withheld_below = node.shard.next_version()
         elif restored and not (self._saved.term or is_outdated):

@@ -222,7 +222,7 @@ class NodeServer:
         )
         self._transport.route_by(self._node.ring_epoch())
         self._node.agreement.missing_seeds = partial(missing_seeds, self._gossip)
-        self._node.agreement.founder = self._settings.founder
+        self._node.agreement.initial_pods = self._settings.initial_node_ids
         self._lifelines = Lifelines(
             settings.cluster_id, settings.node_id, self._channels, self._node.agreement
         )

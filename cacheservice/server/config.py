@@ -364,12 +364,17 @@ class Settings(LoadSettings, BaseSettings):
     knows no cluster waits until all seeds respond. So does one that finds no majority of the disks."""
     ordinal: Annotated[int, Field(ge=0)] | None = None
     """The pod's number in its StatefulSet. There are other replicas if it is above 0, or if the seeds resolve
-    to other pods. The node then waits up to warmup_timeout_seconds longer before it serves on its own.
-    With a data_dir, first_pod counts as a seed even if DNS omits it."""
-    first_pod: Name | None = None
-    """The node_id of a pod that exists at every size of the cluster; the same on all pods. By default it is
-    node_id with 0 in place of the ordinal at its end. Set it if the StatefulSet has `ordinals.start`, or if
-    several StatefulSets form one cluster."""
+    to other pods. The node then waits up to warmup_timeout_seconds longer before it serves on its own."""
+    initial_pods: Annotated[
+        tuple[Annotated[int, Field(ge=0)] | Name, ...],
+        Field(min_length=1, max_length=10_000),
+        NoDecode,
+        BeforeValidator(_split_list),
+    ] = (0, 1, 2)
+    """With ordinal and data_dir: the pods that found a cluster with journal = "write" or strict namespaces,
+    separated by commas. Give their ordinals, or their names if several StatefulSets form one cluster.
+    The first takes part in every start of a cluster with volumes, so it must exist at every size, and be
+    the same on all pods."""
     warmup_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 600.0
     """How long a node waits to receive the entries that it owns before it reports ready anyway. Once it is
     ready, the next node can be stopped without losing entries."""
@@ -505,14 +510,18 @@ class Settings(LoadSettings, BaseSettings):
         return (own or self.consistency) == "strict"
 
     @property
-    def founder(self) -> str:
-        """The id of the first pod, or of its first worker, in a StatefulSet with volumes; otherwise empty."""
+    def initial_node_ids(self) -> tuple[str, ...]:
+        """The ids of the initial pods, or of their first workers, in a StatefulSet with volumes."""
         if self.ordinal is None or self.data_dir is None:
-            return ""
-        pod = self.pod_name
-        stem = pod.removesuffix(f"-{self.ordinal}")
-        first = self.first_pod or ("" if stem == pod else f"{stem}-0")
-        return first and first + ("" if pod == self.node_id else "-w0")
+            return ()
+        suffix = "" if self.pod_name == self.node_id else "-w0"
+        return tuple(name + suffix for name in self.initial_pod_names)
+
+    @property
+    def initial_pod_names(self) -> list[str]:
+        """The initial_pods, with names in place of ordinals."""
+        stem = self.pod_name.removesuffix(f"-{self.ordinal}")
+        return [f"{stem}-{each}" if each.isdigit() else each for each in map(str, self.initial_pods)]
 
     @property
     def pod_name(self) -> str:
@@ -697,10 +706,11 @@ def _check_advertise(settings: Settings) -> None:
 
 
 def _check_ordinal(settings: Settings) -> None:
-    if settings.ordinal is not None and settings.data_dir and not settings.founder:
+    has_ordinals = any(str(each).isdigit() for each in settings.initial_pods)
+    if settings.initial_node_ids and has_ordinals and not settings.pod_name.endswith(f"-{settings.ordinal}"):
         raise ValueError(
             f"with ordinal and data_dir, node_id must be the pod's name, which ends in -{settings.ordinal}, "
-            f"unless first_pod is set; got {settings.node_id!r}"
+            f"unless initial_pods lists names; got {settings.node_id!r}"
         )
 
 
@@ -742,7 +752,9 @@ def default_of(name: str) -> str:
     default = Settings.model_fields[name].default
     if isinstance(default, ByteSize):
         return default.human_readable().replace(".0", "")
-    return "" if default in (None, "", (), {}) else str(default).lower().removesuffix(".0")
+    if isinstance(default, tuple):
+        return ",".join(map(str, default))
+    return "" if default in (None, "", {}) else str(default).lower().removesuffix(".0")
 
 
 def description_of(name: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from cacheservice.node.cluster.configuration import Evidence
-from cacheservice.node.cluster.joining import evidence_to_enter, lacks_founder
+from cacheservice.node.cluster.joining import evidence_to_enter, missing_pods
 from cacheservice.node.node import Node
 from cacheservice.persistence.files import UnusableFiles, format_list, unused_journaled_folders
 from cacheservice.persistence.threads import in_thread
@@ -40,11 +40,11 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
             "remove them from seeds"
             f"{unused and f'. Also, {unused}'} ({_DOCS})"
         )
-    if lacks_founder(settings.founder, statuses, evidence):
+    if pods := missing_pods(settings.initial_node_ids, statuses, statuses, evidence):
         return (
-            f"this node waits for {settings.founder}, because pods that DNS omits may have newer data. "
-            "If that pod cannot start because its volume is lost, delete its claim and the pod. "
-            f"If there is no such pod, set first_pod ({_DOCS})"
+            f"this node waits for {format_list(pods)}, because pods that DNS omits may have newer data. "
+            "Scale the StatefulSet up, or set initial_pods if it is to have no such pods. "
+            f"If a pod cannot start because its volume is lost, delete its claim and the pod ({_DOCS})"
         )
     if unused:
         raise UnusableFiles(f"cannot start, because {unused} ({_FOLDER_DOCS})")

@@ -138,6 +138,30 @@ async def test_a_value_stays_replaced_when_pod_0_has_served_alone_and_lost_its_v
         assert [await client.get(key) for key in keys] == [None] * len(keys)
 
 
+async def test_pod_0_with_an_empty_volume_does_not_begin_journaled_keys_anew(
+    kubernetes: Kubernetes, tool: Tool
+) -> None:
+    values = "persistence.enabled=true,settings.namespaces.cart.journal=write,settings.restore_wait_seconds=1"
+    pods = kubernetes.install(charted(tool, *PATIENT, "--set", f"{values},{NO_WAIT_FOR_SEEDS}"))
+    pods.wait_ready()
+    carts = {f"cart:{number}": b"kept" for number in range(20)}
+    async with Client(pods.addresses) as client:
+        await client.set_many(carts)
+    lost = pods.pods[0]
+    for pod in pods.pods.values():
+        pod.process.kill()
+    pods.close()
+    shutil.rmtree(lost.volume)
+    alone = pods.create(0)
+    wait_until(lambda: "waits for cacheservice-1" in alone.log.read_text(), "it says why")
+    assert not alone.is_ready
+    for ordinal in (1, 2):
+        pods.create(ordinal)
+    pods.wait_ready()
+    async with Client(pods.addresses) as client:
+        assert {key: await client.get(key) for key in carts} == carts
+
+
 def test_a_pod_with_another_cluster_id_stops_the_rollout(kubernetes: Kubernetes, tool: Tool) -> None:
     pods = kubernetes.install(charted(tool), replicas=2)
     pods.wait_ready()

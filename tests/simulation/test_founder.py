@@ -9,19 +9,22 @@ from random import Random
 import pytest
 
 from cacheservice.node.operations import Get, GetResult, Set, SetResult
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from tests.simulation.test_lost_voters import is_written, lose
 from tests.simulation.test_partitions import call, simulate
 from tests.simulation.test_snapshots import snapshot_all, stop_all
-from tests.simulation.world import World
+from tests.simulation.world import NO_NAMESPACES, World
 
 pytestmark = pytest.mark.slow
 
 KEYS = [f"key{number}" for number in range(8)]
+JOURNALED = "cart:1"
+MIXED = Namespaces(NamespacePolicy(), {"cart": NamespacePolicy(journal=JournalMode.WRITE)})
 
 
 @pytest.fixture(autouse=True)
-def founder(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(World, "founder", "n1")
+def initial_pods(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(World, "initial_pods", ("n1", "n2"))
 
 
 async def write(world: World, node_id: str, value: bytes, keys: list[str] = KEYS) -> None:
@@ -59,19 +62,66 @@ def test_a_value_stays_replaced_when_the_founder_has_served_alone_and_lost_its_d
     simulate(2, story, has_disks=True)
 
 
-@pytest.mark.parametrize("replaced", [1, len(KEYS)])
-def test_no_snapshot_counts_if_two_clusters_have_served_in_turn(replaced: int) -> None:
+@pytest.mark.parametrize("namespaces", [NO_NAMESPACES, MIXED], ids=["volatile", "mixed"])
+@pytest.mark.parametrize("is_erased", [False, True])
+def test_pods_that_start_in_turn_restore_no_replaced_value(is_erased: bool, namespaces: Namespaces) -> None:
     async def story(world: World) -> None:
         await stop_in_turn(world, "n1", "n2")
-        world.disks.lose("n1")
-        for node_id, value, keys in (("n1", b"old", KEYS), ("n2", b"new", KEYS[:replaced])):
-            world.start(node_id)
-            await write(world, node_id, value, keys)
-            await stop_in_turn(world, node_id)
+        if is_erased:
+            world.disks.lose("n1")
+            world.initial_pods = ("n1",)
+        world.start("n1")
+        await write(world, "n1", b"old")
+        await stop_in_turn(world, "n1")
+        world.start("n2")
+        await asyncio.sleep(60)
+        is_replaced = await is_written(world, "n2", KEYS[0])
+        world.crash("n2")
+        world.start("n1")
+        assert (await call(world, "n1", Get(KEYS[0]))).value != b"old" or not is_replaced
         await values_with(world, "n1", "n2")
-        assert (await call(world, "n1", Get(KEYS[0]))).value != b"old"
+        assert await is_written(world, "n2", KEYS[0])
 
-    simulate(2, story, has_disks=True)
+    simulate(2, story, namespaces, has_disks=True)
+
+
+@pytest.mark.parametrize("starters", ["n1", "n1 n4 n5"])
+def test_pods_with_empty_disks_do_not_begin_a_journaled_key_anew(starters: str) -> None:
+    async def story(world: World) -> None:
+        await write(world, "n1", b"kept", [JOURNALED])
+        await stop_all(world, pause=0)
+        world.disks.lose("n1")
+        for node_id in starters.split():
+            world.start(node_id)
+        assert not await is_written(world, "n1", JOURNALED)
+        world.start("n2")
+        world.start("n3")
+        assert (await call(world, "n1", Get(JOURNALED))).value == b"kept"
+
+    simulate(3, story, MIXED, has_disks=True)
+
+
+def test_without_the_founder_a_restarted_majority_writes_only_journaled_keys() -> None:
+    async def story(world: World) -> None:
+        await stop_all(world, pause=0)
+        world.start("n2")
+        world.start("n3")
+        assert await is_written(world, "n2", JOURNALED)
+        assert not await is_written(world, "n2", "key")
+        world.start("n1")
+        assert await is_written(world, "n2", "key")
+
+    simulate(3, story, MIXED, has_disks=True)
+
+
+def test_a_pod_rejoins_a_survivor_without_the_founder() -> None:
+    async def story(world: World) -> None:
+        world.crash("n1")
+        world.crash("n2")
+        world.start("n2")
+        assert await is_written(world, "n2", "key")
+
+    simulate(3, story, has_disks=True)
 
 
 def test_snapshots_count_if_the_founder_has_stopped_first_and_returns_last() -> None:

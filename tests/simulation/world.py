@@ -30,7 +30,7 @@ from cacheservice.membership.messages import (
     Timer,
 )
 from cacheservice.node.cluster.configuration import Configuration, Evidence, Lifeline, Message, Status
-from cacheservice.node.cluster.joining import evidence_to_enter, lacks_founder
+from cacheservice.node.cluster.joining import evidence_to_enter, missing_pods
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
@@ -147,7 +147,7 @@ class SimNode(DirectTransport):
         )
         self.node.agreement.on_vote = self._feed_lifelines
         self.node.agreement.missing_seeds = self._missing_seeds
-        self.node.agreement.founder = world.founder
+        self.node.agreement.initial_pods = world.initial_pods
         self.addresses: dict[str, str] = {}
         self._lanes: dict[tuple[str, int, bool], Lane] = {}
         self.is_open = False
@@ -312,7 +312,7 @@ class SimNode(DirectTransport):
             statuses = await self.node.agreement.statuses(members)
             evidence = evidence_to_enter(self.node_id, statuses)
             missing = evidence and await self._missing_seeds(statuses, evidence, or_running=False)
-            if not (missing or lacks_founder(self.world.founder, statuses, evidence)):
+            if not (missing or missing_pods(self.world.initial_pods, statuses, statuses, evidence)):
                 return
             await asyncio.sleep(1)
 
@@ -398,7 +398,7 @@ class World:
     region_transport: RegionTransport | None = None
     uptime_ms = 0
     join_seconds = JOIN_SECONDS
-    founder = ""
+    initial_pods: tuple[str, ...] = ()
 
     def __init__(
         self,

@@ -29,7 +29,7 @@ from cacheservice.node.cluster.configuration import (
     Step,
     Vote,
 )
-from cacheservice.node.cluster.joining import evidence_needed, has_durable_majority, lacks_founder
+from cacheservice.node.cluster.joining import evidence_needed, has_durable_majority, missing_pods
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
@@ -102,8 +102,8 @@ class Agreement:
         """Called when the result of `has_gone_on_without` may have changed."""
         self.missing_seeds: Callable[[Collection[str], Evidence], Awaitable[list[str]]] = _no_seeds
         """Given the nodes that have responded, returns the seeds that fail to give the evidence."""
-        self.founder = ""
-        """The node that stands in for machines that the seeds omit; see joining.py."""
+        self.initial_pods: tuple[str, ...] = ()
+        """The nodes that stand in for machines that the seeds omit; see joining.py."""
         self.unreachable = peers.unreachable
         """The nodes that did not respond to the last message, and for each whether its port is closed."""
         self.has_quorum = True
@@ -553,7 +553,8 @@ class Agreement:
         # A firewall can feign a closed port, and a proxy the end of a lifeline, so it takes both.
         stopped = frozenset(starting | ended & (closed | self._peers.view.left))
         dead = self._dead() - alive
-        return Survey(statuses, alive, dead, self._overdue(), forgotten, stopped, missing, self.founder)
+        founder = next(iter(self.initial_pods), "")
+        return Survey(statuses, alive, dead, self._overdue(), forgotten, stopped, missing, founder)
 
     async def _check_seeds(self, statuses: dict[str, Status]) -> Evidence:
         """Returns the next `Configuration.missing_evidence`; see joining.py.
@@ -574,8 +575,9 @@ class Agreement:
             statuses |= await self.statuses(unasked)
         evidence = needed()
         participants = choose_participants(Survey(statuses), self._node_id)
-        awaits_founder = lacks_founder(self.founder, participants, evidence)
-        if not (awaits_founder or (evidence and await self.missing_seeds(statuses, evidence))):
+        if missing_pods(self.initial_pods, participants, statuses, evidence):
+            evidence = Evidence.RESPONSE
+        elif not (evidence and await self.missing_seeds(statuses, evidence)):
             return Evidence.NONE
         if has_durable_majority(statuses):
             return evidence

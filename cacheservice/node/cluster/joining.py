@@ -6,15 +6,15 @@ wrong. So it may join nodes that are certain to be the only ones that serve, and
 every seed. The round that admits it gathers that evidence (`Agreement._check_seeds`).
 
 The seeds of a StatefulSet omit pods without an address, and no pod knows how many there should be.
-But scaling keeps the first pod, the founder. It takes part in each round that needs a response from every
-seed, so its disk shows whether any nodes have served unseen (`Survey.may_have_served_unseen`).
+The initial pods stand in for them (`missing_pods`). The first one, the founder, takes part whenever a cluster
+starts, so its disk shows whether any nodes have served unseen (`Survey.may_have_served_unseen`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
-from cacheservice.node.cluster.configuration import Evidence, Placement, Status
+from cacheservice.node.cluster.configuration import Configuration, Evidence, Placement, Status
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.shard.namespaces import Guarantee
 
@@ -29,9 +29,7 @@ def evidence_needed(node_id: str, statuses: Mapping[str, Status]) -> Evidence:
     if latest.missing_evidence:
         return latest.missing_evidence
     voters = dict(latest.volatile.voters[-1])
-    running = {
-        each for each, status in statuses.items() if latest.joined(each, status.process) and not status.is_new
-    }
+    running = _running(latest, statuses)
     if not latest.may_be_split and (running == latest.members or 2 * len(running) > len(voters)):
         return Evidence.NONE
     has_volatile_keys = Guarantee.VOLATILE in own.guarantees
@@ -48,15 +46,32 @@ def evidence_to_enter(node_id: str, statuses: Mapping[str, Status]) -> Evidence:
     return Evidence.NONE if has_durable_majority(statuses) else evidence_needed(node_id, statuses)
 
 
-def lacks_founder(founder: str, node_ids: Collection[str], evidence: Evidence) -> bool:
-    """Whether the evidence requires a founder that is not among the nodes."""
-    return evidence is Evidence.RESPONSE and bool(founder) and founder not in node_ids
+def missing_pods(
+    initial_pods: Sequence[str], present: Collection[str], statuses: Mapping[str, Status], evidence: Evidence
+) -> list[str]:
+    """Returns the initial pods that must take part, but are not present.
+
+    If the founder loses its disk, volatile entries can be dropped. Others cannot, so a cluster that has
+    them is founded by all initial pods, like one with Elasticsearch's `cluster.initial_master_nodes`.
+    """
+    latest = Survey(statuses).latest()
+    if not evidence or (evidence is not Evidence.RESPONSE and _running(latest, statuses)):
+        return []
+    is_volatile = all(status.guarantees <= {Guarantee.VOLATILE} for status in statuses.values())
+    needed = initial_pods[:1] if latest.term or is_volatile else initial_pods
+    return [each for each in needed if each not in present]
 
 
 def has_durable_majority(statuses: Mapping[str, Status]) -> bool:
     """Whether the nodes can serve journaled or strict keys, which need no evidence."""
     placements = Survey(statuses).latest().placements
     return any(_has_majority(placements[each], statuses) for each in placements.keys() - {Guarantee.VOLATILE})
+
+
+def _running(latest: Configuration, statuses: Mapping[str, Status]) -> set[str]:
+    return {
+        each for each, status in statuses.items() if latest.joined(each, status.process) and not status.is_new
+    }
 
 
 def _has_majority(placed: Placement, statuses: Mapping[str, Status]) -> bool:

@@ -20,7 +20,7 @@ class OtherPods:
         """`workers` are the addresses of the nodes in this pod, which do not count as other pods."""
         self._workers = workers
         self._ordinal = settings.ordinal
-        self._is_first = settings.ordinal == 0 or settings.pod_name == settings.first_pod
+        self._is_first = settings.ordinal == 0 or settings.pod_name == settings.initial_pod_names[0]
         self._clock = clock
         self._until_ms = clock.now_ms() + settings.warmup_timeout_seconds * 1_000
 

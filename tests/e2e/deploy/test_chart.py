@@ -287,3 +287,14 @@ def test_the_manifest_has_a_number_of_pods_only_if_one_is_chosen(tool: Tool, rep
     chosen = [] if replicas is None else ["--set", f"replicas={replicas}"]
     [made] = of_kind(charted(tool, *chosen), "StatefulSet")
     assert made["spec"].get("replicas") == replicas
+
+
+def test_the_initial_pods_follow_replicas_without_replacing_pods(tool: Tool) -> None:
+    one, four, chosen = (
+        charted(tool, "--set", f"persistence.enabled=true,replicas={values}")
+        for values in ("1", "4", "4,settings.initial_pods={0,b-0}")
+    )
+    assert settings(one).initial_pods == ("0",)
+    assert settings(four).initial_pods == ("0", "1", "2", "3")
+    assert settings(chosen).initial_pods == ("0", "b-0")
+    assert the_pod(one) == the_pod(four)

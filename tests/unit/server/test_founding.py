@@ -80,15 +80,20 @@ async def test_pods_with_volumes_found_no_cluster_without_pod_0(
 async def test_a_statefulset_whose_ordinals_start_above_0_founds_a_cluster(
     stack: AsyncExitStack, tmp_path: Path
 ) -> None:
-    first, _ = await joining(stack, node_id="pod-5", ordinal=5, first_pod="pod-5", data_dir=tmp_path)
+    first, _ = await joining(stack, node_id="pod-5", ordinal=5, initial_pods="5,6", data_dir=tmp_path)
     await until(first._node.ownership.is_serving)
 
 
-def test_the_founder_follows_from_the_name_of_a_pod_with_a_volume(tmp_path: Path) -> None:
-    assert Settings(node_id="a-2-12", ordinal=12, data_dir=tmp_path).founder == "a-2-0"
-    assert Settings(node_id="a-2-w3", ordinal=2, data_dir=tmp_path).founder == "a-0-w0"
-    assert not Settings(node_id="a-2", ordinal=2).founder
-    assert Settings(node_id="b.eu-w1", ordinal=7, first_pod="a-5", data_dir=tmp_path).founder == "a-5-w0"
+def test_the_initial_nodes_follow_from_the_name_of_a_pod_with_a_volume(tmp_path: Path) -> None:
+    def ids(node_id: str, ordinal: int, **others: Any) -> tuple[str, ...]:
+        return Settings(node_id=node_id, ordinal=ordinal, data_dir=tmp_path, **others).initial_node_ids
+
+    assert ids("a-2-12", 12) == ("a-2-0", "a-2-1", "a-2-2")
+    assert ids("a-2-w3", 2, initial_pods="0") == ("a-0-w0",)
+    assert ids("b.eu-w1", 7, initial_pods="a-5,b.eu") == ("a-5-w0", "b.eu-w0")
+    assert not Settings(node_id="a-2", ordinal=2).initial_node_ids
+    with pytest.raises(ValueError, match="at least 1"):
+        ids("a-2", 2, initial_pods="")
     with pytest.raises(ValueError, match="ends in -2"):
         Settings(node_id="a", ordinal=2, data_dir=tmp_path)
 

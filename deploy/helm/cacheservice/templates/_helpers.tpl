@@ -85,6 +85,7 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
 {{- with (.Values.regions).name }}{{ $_ := set $derived "region" . }}{{ end -}}
 {{- if (.Values.regions).peers }}{{ $_ := include "cacheservice.peerRegions" . | fromYaml | set $derived "regions" }}{{ end -}}
 {{- $settings := mergeOverwrite $derived (deepCopy .Values.settings) -}}
+{{- with $settings.initial_pods }}{{ $_ := set $settings "initial_pods" (join "," .) }}{{ end -}}
 {{- /* YAML reads an unquoted `off` as false. */ -}}
 {{- range append (values ($settings.namespaces | default dict)) $settings -}}
   {{- if kindIs "bool" .compression }}{{ $_ := set . "compression" "off" }}{{ end -}}

@@ -6,3 +6,7 @@ metadata:
     {{- include "cacheservice.labels" . | nindent 4 }}
 data:
   {{- include "cacheservice.environment" . | trim | nindent 2 }}
+  {{- if and .Values.persistence.enabled .Values.replicas (not (.Values.settings).initial_pods) }}
+  # Not part of the pods' checksum, so that scaling replaces none.
+  CACHESERVICE_INITIAL_PODS: {{ until (int .Values.replicas) | join "," | quote }}
+  {{- end }}

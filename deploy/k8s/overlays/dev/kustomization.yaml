@@ -7,5 +7,9 @@ resources:
 components:
   - size
   - ../../components/metrics
+configMapGenerator:
+  - name: cacheservice
+    behavior: merge
+    literals: [CACHESERVICE_INITIAL_PODS=0]
 patches:
   - path: statefulset.yaml
