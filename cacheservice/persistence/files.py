@@ -721,7 +721,7 @@ class DataFolder:
         version: int = 0,
     ) -> tuple[Path, Footer]:
         """Finishes a snapshot, gives it its final name, and rotates out old files. Raises OSError."""
-        footer = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries)
+        footer = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries, version)
         path = writer.path.with_suffix(SNAPSHOT)
         with self.inventory.creating(path, taken, _round_mtime(writer.path)):
             _rename(writer.path, path)

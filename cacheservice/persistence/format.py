@@ -112,6 +112,8 @@ class Footer(BaseModel):
     dictionaries: tuple[StoredDictionary, ...] = ()
     name: str = ""
     """The file's original name without suffix, or "". Only earlier versions read it."""
+    version: NonNegativeInt = 0
+    """The node's hybrid logical clock before it read the entries; 0 if unknown."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -160,6 +162,7 @@ class SnapshotWriter:
         taken: SnapshotTime,
         hours: Iterable[HourOfReads] = (),
         dictionaries: Iterable[Dictionary] = (),
+        version: int = 0,
     ) -> Footer:
         """Writes the footer, syncs the file to disk, and closes it."""
         blocks = tuple(block for _, block in sorted(self._blocks, key=lambda item: item[0]))
@@ -178,6 +181,7 @@ class SnapshotWriter:
                 for each in dictionaries
             ),
             name=self.path.stem,
+            version=version,
         )
         text = record.model_dump_json().encode()
         self._write(text + _TRAILER.pack(len(text), xxh3_64_intdigest(text), _TRAILER_MARK))

@@ -258,8 +258,9 @@ class Restorer:
         folder, is_restored = self._folder, False
         if folder is None:
             return False
-        # Versions are fencing tokens. The files lack those of expired entries, and the clock may be behind.
-        node.shard.version_above(folder.manifest.content.version)
+        if self.snapshot is not None:
+            # Versions are fencing tokens. A snapshot lacks expired entries, and the clock may be behind.
+            node.shard.version_above(self.snapshot.footer.version)
         node.shard.report_evictions(self._evicted.add)
         recovery = Recovery(node, self._clock, members)
         await recovery.poll()

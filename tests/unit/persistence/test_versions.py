@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from cacheservice.clock import ManualClock
+from cacheservice.errors import ResourceExhausted
 from cacheservice.node.operations import Set
+from cacheservice.persistence.files import DataFolder
 from tests.unit.persistence.lives import life
 
 
-@pytest.mark.parametrize("snapshot", ["none", "after", "around"])
+@pytest.mark.parametrize("snapshot", ["none", "after", "around", "unlisted"])
 async def test_versions_stay_above_that_of_an_expired_lock(tmp_path: Path, snapshot: str) -> None:
     clock = ManualClock()
     async with life(tmp_path, clock=clock, consistency="strict") as process, asyncio.TaskGroup() as tasks:
@@ -27,6 +31,12 @@ async def test_versions_stay_above_that_of_an_expired_lock(tmp_path: Path, snaps
         await process.flush()
         if snapshot == "after":
             await process.snapshot()
+        elif snapshot == "unlisted":  # A crash between the rename and the update of the manifest.
+            with (
+                patch.object(DataFolder, "add_to_manifest", side_effect=OSError),
+                suppress(ResourceExhausted),
+            ):
+                await process.snapshot()
     clock.jump_wall(-3_600_000)
     async with life(tmp_path, clock=clock, consistency="strict") as process:
         assert process.node.shard.next_version() > token
