@@ -3,7 +3,8 @@
 A replica orders changes by version, but only while it holds the later one. If that has expired, was evicted
 or was refused, an overtaken value is stored, and would be served after a failover. So a write that may have
 overtaken a value of its key waits until that value has arrived, and has the replicas confirm the key again.
-A load lease counts as a value.
+A load lease counts as a value. A transaction on several keys waits *before* it is sent, because its primary
+may die before that confirmation, and leave the old value beside the transaction's other writes.
 
 Requests on one lane (`Transport.lane`) do not overtake each other, so most writes wait for nothing.
 """
@@ -23,11 +24,16 @@ class Delivery:
         self.outstanding = 1
         """Number of requests without a response, plus one while more may be sent."""
         self.overtaken: dict[Delivery, None] = {}
-        """Deliveries whose older values may arrive after these requests. This one may be among them."""
-        self.on_arrival: list[Callable[[], None]] = []
-        """Scheduled when nothing is outstanding any more."""
+        """Deliveries whose older values may arrive after these requests."""
+        self.on_progress: list[Callable[[], None]] = []
+        """Scheduled once, when planned values are sent or nothing is outstanding any more."""
         self.sent: list[tuple[str, object, list[str]]] = []
         """The node, lane and keys of each request."""
+
+    def notify(self) -> None:
+        for callback in self.on_progress:
+            asyncio.get_running_loop().call_soon(callback)
+        self.on_progress.clear()
 
 
 class InFlight:
@@ -49,6 +55,17 @@ class InFlight:
         deliveries.remove(delivery)
         if not deliveries:
             del self._planned[node_id, key]
+        delivery.notify()
+
+    def ahead_of(self, delivery: Delivery, node_id: str, lane: object, key: str) -> Delivery | None:
+        """Returns a delivery that a planned value could overtake if it were sent on this lane now."""
+        planned = self._planned[node_id, key]
+        if planned[0] is not delivery:
+            return planned[planned.index(delivery) - 1]
+        for other, by_key in self._latest.get(node_id, {}).items():
+            if other != lane and by_key.get(key, delivery) is not delivery:
+                return by_key[key]
+        return None
 
     def add(self, delivery: Delivery, node_id: str, lane: object, changes: Sequence[Change]) -> None:
         """Records a request, and the deliveries that it may overtake. Call `release` on its response."""
@@ -90,9 +107,7 @@ class InFlight:
                 lanes.pop(lane, None)
         # Otherwise the deliveries of a hot key would form an endless chain.
         delivery.overtaken = {}
-        for callback in delivery.on_arrival:
-            asyncio.get_running_loop().call_soon(callback)
-        delivery.on_arrival.clear()
+        delivery.notify()
 
     def term_began(self, term: int) -> None:
         """Forgets all requests, because replicas refuse those of earlier terms."""

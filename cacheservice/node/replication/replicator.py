@@ -190,16 +190,51 @@ class Replicator:
                     self.failures += 1
                     self.hints.add(change.key)
         if grouped:
-            groups = self._complete_groups(write, grouped)
-            schedule = Schedule(write.changes, by_node, self._shard.max_response_bytes)
-            for group, rows in groups.items():
-                schedule.add_group(rows, self._ownership.holders(group.keys[0]))
-            by_node, write.groups = schedule.rounds[0], _Groups(groups, schedule.rounds[1:])
-            for node_id, key in _keys_in(write, schedule.rounds[1:]):
-                self.in_flight.plan(delivery, node_id, key)
-            if schedule.is_reordered:
-                delivery.overtaken[delivery] = None
+            self._start_groups(write, delivery, self._complete_groups(write, grouped), by_node)
+        else:
+            self._send_round(write, by_node)
+
+    def _start_groups(
+        self, write: _Write, delivery: Delivery, groups: dict[Group, list[int]], others: dict[str, list[int]]
+    ) -> None:
+        schedule = Schedule(write.changes, others, self._shard.max_response_bytes)
+        for group, rows in groups.items():
+            schedule.add_group(rows, self._ownership.holders(group.keys[0]))
+        if schedule.is_reordered:
+            self._restart(write, True)  # Sends only the present states.
+            return
+        write.groups, write.requests = _Groups(groups, schedule.rounds), {}
+        for node_id, key in _keys_in(write, schedule.rounds):
+            self.in_flight.plan(delivery, node_id, key)
+        self._send_planned(write, delivery, schedule.rounds)
+
+    def _send_planned(self, write: _Write, delivery: Delivery, rounds: list[dict[str, list[int]]]) -> None:
+        """Sends the next round, as soon as none of its transactions can overtake an older value.
+
+        Later writes of their keys belong to the same groups, and queue behind it. So there is no deadlock.
+        """
+        if write.delivery is not delivery:
+            return  # A new term has begun, or the write has failed.
+        by_node: dict[str, list[int]] = {}
+        for node_id, planned in rounds[0].items():
+            if rows := [row for row in planned if isinstance(write.acks[row], int)]:
+                by_node[node_id] = rows
+                if (ahead := self._ahead_of(delivery, node_id, _message(write, rows))) is not None:
+                    ahead.on_progress.append(partial(self._send_planned, write, delivery, rounds))
+                    return
+        keys = _keys_in(write, [rounds.pop(0)])
         self._send_round(write, by_node)
+        for node_id, key in keys:
+            self.in_flight.unplan(delivery, node_id, key)
+
+    def _ahead_of(self, delivery: Delivery, node_id: str, changes: list[Change]) -> Delivery | None:
+        lane = self._transport.lane(node_id, changes)
+        for change in changes:
+            if self._shard.unconfirmed.is_pending(change):
+                ahead = self.in_flight.ahead_of(delivery, node_id, lane, change.key)
+                if ahead is not None:
+                    return ahead
+        return None
 
     def _complete_groups(self, write: _Write, rows_by_key: dict[str, list[int]]) -> dict[Group, list[int]]:
         """Adds the other keys of these keys' groups to the write. Returns the rows of each group."""
@@ -227,7 +262,7 @@ class Replicator:
     def _send_round(self, write: _Write, by_node: dict[str, list[int]]) -> None:
         write.requests = {}
         for node_id, rows in by_node.items():
-            self._send(write, node_id, rows, [write.changes[row].delta or write.changes[row] for row in rows])
+            self._send(write, node_id, rows, _message(write, rows))
         if not by_node:
             self._end_round(write)
 
@@ -237,11 +272,7 @@ class Replicator:
         if groups is not None:
             self._resolve_groups(write, groups)
         if groups is not None and groups.rounds:
-            keys, planned = _keys_in(write, groups.rounds[:1]), groups.rounds.pop(0).items()
-            left = {node: [row for row in rows if isinstance(write.acks[row], int)] for node, rows in planned}
-            self._send_round(write, {node: rows for node, rows in left.items() if rows})
-            for node_id, key in keys:
-                self.in_flight.unplan(delivery, node_id, key)
+            self._send_planned(write, delivery, groups.rounds)
         elif write.may_overtake and delivery.overtaken:
             overtaken = list(delivery.overtaken)
             self._end_delivery(write)
@@ -258,7 +289,7 @@ class Replicator:
         while overtaken and not overtaken[-1].outstanding:
             overtaken.pop()
         if overtaken:
-            overtaken[-1].on_arrival.append(partial(self._confirm_after, write, overtaken))
+            overtaken[-1].on_progress.append(partial(self._confirm_after, write, overtaken))
         else:
             write.may_overtake = False
             self._restart(write, True)
@@ -408,6 +439,10 @@ class Replicator:
             else:
                 due = write.late_at if write.late_at > now else now + self._timeout_ms
                 self._check_at(max(now + MIN_CHECK_MS, min(due, write.deadline)), now)
+
+
+def _message(write: _Write, rows: list[int]) -> list[Change]:
+    return [write.changes[row].delta or write.changes[row] for row in rows]
 
 
 def _keys_in(write: _Write, rounds: list[dict[str, list[int]]]) -> list[tuple[str, str]]:

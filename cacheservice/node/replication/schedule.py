@@ -16,7 +16,7 @@ class Schedule:
         """`first` has the rows of `changes` that belong to no group, by replica."""
         self.rounds = [first]
         self.is_reordered = False
-        """Whether a change may follow a later one of its key."""
+        """Whether a value would follow a later change of its key. Such a schedule must not be used."""
         self._sizes = [len(change.key) + (change.delta or change).size for change in changes]
         self._changes = changes
         self._max_bytes = max_bytes
@@ -39,9 +39,12 @@ class Schedule:
         """
         if self._fits(len(rows), self._size(rows)):
             return [rows]
-        self.is_reordered = True
         last = {self._changes[row].key: row for row in rows}
         superseded = [row for row in rows if row != last[self._changes[row].key]]
+        for row in superseded:
+            change = self._changes[row]
+            if change.size and change.version != self._changes[last[change.key]].version:
+                self.is_reordered = True
         parts: list[list[int]] = []
         size = 0
         for row in [*last.values(), *superseded]:

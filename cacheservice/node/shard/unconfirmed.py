@@ -95,6 +95,13 @@ class Unconfirmed:
         """Returns the version below which all of this primary's transactions are confirmed; 0 if all are."""
         return next(iter(self._own), 0)
 
+    def is_pending(self, change: Change) -> bool:
+        """Whether the change carries a transaction on its key that is still unconfirmed."""
+        versions = self.by_key.get(change.key)
+        return (
+            change.group is not None and versions is not None and next(iter(versions)) <= change.group.version
+        )
+
     def group_of(self, *first: str) -> Group:
         """Returns the union of the groups of keys in `by_key`."""
         versions: set[int] = set()

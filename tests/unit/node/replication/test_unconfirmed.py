@@ -135,8 +135,34 @@ async def test_a_batch_beyond_one_message_leaves_no_superseded_value() -> None:
     rows = [(A, bytes(2_000), ttl_ms, 0) for ttl_ms in (0, 10)]
     _, _, changes = node.shard.set_many(rows, with_changes=True)
     assert await node.replicator.replicate(changes, 1_000) == [2, 2]
+    assert not any(changes[0] in each.items for each in cluster.requests)
     cluster.crash("n2")
     assert await cluster.values("n1", [A, B]) == [None, b"2"]
+
+
+@pytest.mark.parametrize("crash_ms", [70, 110, 170], ids=["before it arrives", "after", "after the group"])
+@pytest.mark.parametrize("namespaces", [Namespaces(), STRICT], ids=["default", "strict"])
+async def test_a_group_does_not_overtake_an_older_value(namespaces: Namespaces, crash_ms: int) -> None:
+    cluster = await Cluster(RING, namespaces).start()
+    spawn = cluster.nodes["n2"].coordinator.spawn
+    cluster.delays_ms, cluster.response_ms = {"replicate": 100}, 30
+    spawn(cluster.one("n2", Set(A, b"old")))
+    await asyncio.sleep(0.001)
+    spawn(cluster.one("n2", Set(A, b"brief", ttl_ms=5)))
+    await asyncio.sleep(0.01)
+    spawn(run(cluster, f"PERSIST {A}", f"SET {B} 1", via="n2"))
+    await asyncio.sleep((crash_ms - 11) / 1_000)
+    cluster.crash("n2")
+    values = await cluster.values("n1", [A, B])
+    assert values == [None, b"1"] if crash_ms == 170 else values != [b"old", b"1"]
+
+
+async def test_groups_that_have_waited_leave_together() -> None:
+    cluster = await Cluster(RING, STRICT).start()
+    cluster.delays_ms, cluster.response_ms = {"replicate": 100}, 10
+    async with asyncio.timeout(0.2):  # Of virtual time. One after the other would take 0.5 s.
+        results = await asyncio.gather(*[run(cluster, f"INCR {A}", f"INCR {B}", via="n2") for _ in range(20)])
+    assert results == [[f":{number + 1}"] * 2 for number in range(20)]
 
 
 async def test_messages_and_memory_are_bounded() -> None:
