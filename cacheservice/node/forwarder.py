@@ -113,7 +113,7 @@ class Forwarder:
             if len(operations) == 1 and isinstance(part[0], Transaction) and budget.hops_left == MAX_HOPS:
                 done = [await self._retry_postponed(budget, part[0], done[0])]
             room -= sum(result_bytes(*each) for each in zip(part, done, strict=True) if is_pop(each[0]))
-            results += map(self._router.final_result, part, done)
+            results += map(partial(self._router.final_result, budget), part, done)
         if budget.in_flight_until and any(map(_is_failed_write, operations, results)):
             await asyncio.sleep(max(0, budget.in_flight_until + 1 - self._clock.now_ms()) / 1_000)
         return fit_results(operations, results, self._shard.max_response_bytes)

@@ -290,7 +290,7 @@ class Primary:
 
     def _needs_confirmation(self, operation: Operation, result: Result) -> bool:
         if self._ownership.is_strict(operation.key):
-            return not isinstance(result, Unavailable)
+            return not isinstance(result, (Unavailable, Postponed, AnswerTooLarge))
         if isinstance(result, GetResult):
             return result.lease is not None and self._ownership.needs_replication
         if isinstance(result, CacheServiceError):

@@ -8,10 +8,13 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
+    AnswerTooLarge,
+    CacheServiceError,
     DeadlineExceeded,
     NotReady,
     OutcomeUnknown,
     Overloaded,
+    Postponed,
     TooFewReplicas,
     Unavailable,
 )
@@ -19,7 +22,7 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Get, GetResult, Operation, Result, Write
+from cacheservice.node.operations import Get, GetResult, Operation, Result, Transaction, Write
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 
@@ -136,12 +139,13 @@ class Router:
             operation.first_sent_at = sent_at
         return None
 
-    def final_result(self, operation: Operation, result: Result) -> Result:
+    def final_result(self, budget: RequestBudget, operation: Operation, result: Result) -> Result:
         """Keeps the failure of a retry from claiming that the operation was not executed."""
         if (
             isinstance(operation, Write)
             and operation.first_sent_at is not None
-            and isinstance(result, (Unavailable, DeadlineExceeded, Overloaded))
+            and isinstance(result, CacheServiceError)
+            and _hides_attempt(budget, operation, result)
             and not isinstance(result, (OutcomeUnknown, TooFewReplicas))
             and not self._shard.is_repeatable(operation)
         ):
@@ -154,6 +158,15 @@ class Router:
         if failure is not None:
             self._peers.failed(failure, timeout_ms)
             self.stats.failovers += count
+
+
+def _hides_attempt(budget: RequestBudget, operation: Operation, error: CacheServiceError) -> bool:
+    """Whether the caller would conclude from this error that no attempt was executed."""
+    if isinstance(error, (AnswerTooLarge, Postponed)):
+        # The caller resends it. Only this node's Redis front end does so with our `first_sent_at`.
+        is_local = isinstance(operation, Transaction) and budget.hops_left == MAX_HOPS
+        return budget.in_flight_until > 0 and not is_local
+    return isinstance(error, (Unavailable, DeadlineExceeded, Overloaded))
 
 
 def result_from_peer(result: Result) -> Result | None:

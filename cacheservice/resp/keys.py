@@ -101,6 +101,12 @@ def dump(db: Database, args: list[bytes]) -> Reply:
     return b"".join([b"cacheservice1" if entry.collection else b"cacheservice0", tags, b"\0", entry.value])
 
 
+def has_tags(payload: bytes) -> bool:
+    """Whether the entry in a payload of DUMP has tags."""
+    header = _DUMP_HEADER.match(payload)
+    return header is not None and bool(header[2])
+
+
 @command("restore", -4, writes=FIRST, differences=f"{_OWN_FORMAT} The only option is `REPLACE`.")
 def restore(db: Database, args: list[bytes]) -> Reply:
     if any(arg.lower() != b"replace" for arg in args[4:]):

@@ -44,7 +44,7 @@ class Request:
 
     def run(self, keyspace: Keyspace) -> list[bytes]:
         if not self.commands:
-            versions = [b"%d" % keyspace.version(key) for key in self.watched]
+            versions = [b"%d" % keyspace.watch_state(key) for key in self.watched]
             return versions + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]
         if len(self.commands) > 1 or self.watched:
             return list(self.steps(keyspace))[-1] or []
@@ -56,7 +56,7 @@ class Request:
     def steps(self, keyspace: Keyspace) -> Steps:
         replies: list[bytes] = []
         for key, version in self.watched.items():
-            if keyspace.version(key) != version:
+            if keyspace.watch_state(key) != version:
                 yield replies
                 return
         database = Database(keyspace, self.database, self.version)
@@ -78,7 +78,7 @@ def build(
     """Returns the operation that runs the commands atomically. Raises Error, which may be a CrossSlot.
 
     Its response has each command's reply, encoded in RESP `version`, and then `Database.messages`. It is
-    empty if a `watched` key no longer has its `Keyspace.version`. Without commands, it has these versions,
+    empty if a `watched` key no longer has its `Keyspace.watch_state`. Without commands, it has these states,
     and then each key's `Keyspace.next_expiry_ms`.
     """
     request = Request(commands, version, database, watched or {})

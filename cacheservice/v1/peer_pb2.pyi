@@ -496,7 +496,7 @@ class Transaction(_message.Message):
         key: _builtins.str
         """The key, with the prefix of its database."""
         state: _builtins.int
-        """Twice the version of its entry or tombstone, plus 1 if it has an unexpired value."""
+        """A digest of the key's state and the term, as its primary returned it for WATCH."""
         def __init__(
             self,
             *,

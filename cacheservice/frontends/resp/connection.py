@@ -42,7 +42,8 @@ UNAUTHENTICATED_BYTES: Final = 16 * 1024
 SCRIPT_CACHE_BYTES: Final = 4 * 1024 * 1024
 
 _BEFORE_AUTH: Final = (b"auth", b"hello", b"quit", b"reset")
-_BEFORE_JOIN: Final = (*_BEFORE_AUTH, b"client", b"command", b"config", b"info", b"select")
+_MULTI: Final = (b"multi", b"exec", b"discard")
+_BEFORE_JOIN: Final = (*_BEFORE_AUTH, *_MULTI, b"client", b"command", b"config", b"info", b"select")
 _HTTP: Final = (b"post", b"host:")
 """Words that begin lines of an HTTP request. A web page could otherwise send commands in a request's body."""
 
@@ -369,6 +370,8 @@ class Connection(Client):
             if self.account is None and name not in _BEFORE_AUTH:
                 raise Error(NO_AUTH)
             if not self.gateway.is_open() and name not in _BEFORE_JOIN:
+                if self.intercept is not None or name == b"watch":
+                    self.multi.has_failed = True  # The node may join before the rest of the transaction.
                 raise Error(LOADING)
             if self.tracking is None:
                 reply = self._dispatch(args)

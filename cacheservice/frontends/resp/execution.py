@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
@@ -13,7 +14,7 @@ from cacheservice.frontends.resp.errors import error_reply
 from cacheservice.frontends.resp.registry import find_local
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.database import key_of
-from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces
+from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces, has_tags
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply, encode
 from cacheservice.resp.splitting import PART_BYTES, Split, may_split
 from cacheservice.resp.transaction import CrossSlot, build
@@ -39,11 +40,17 @@ async def run_command(session: Session, args: list[bytes]) -> Reply:
     try:
         return (await run_commands(session, [args]))[0]
     except CrossSlot:
-        if args[0].lower() == b"rename":
+        if args[0].lower() == b"rename" and not _any_strict(session, args[1:]):
             return await _rename(session, args[1], args[2])
         if args[0].lower() == b"copy":
-            return int(await _copy(session, args[1], args[2], copy_replaces(args, session.database)))
+            replaces = copy_replaces(args, session.database)
+            dump = await _dump(session, args[1])
+            return int(dump is not None and await _restore(session, args[2], dump, replaces))
         raise
+
+
+def _any_strict(session: Session, names: list[bytes]) -> bool:
+    return session.gateway.any_strict([(key_of(session.database, name), b"", 0, 0) for name in names])
 
 
 async def run_commands(
@@ -163,21 +170,43 @@ async def _rename(session: Session, source: bytes, target: bytes) -> Reply:
     """Copies the entry, and deletes the source unless it has changed. A failure may leave both keys."""
     # Renaming a key to itself checks that it exists, and that the caller may delete it.
     _check((await _transact(session, [[b"rename", source, source]]))[0])
+    copied = None
     for attempt in range(RENAME_ATTEMPTS):
         watched = await versions_of(session, [key_of(session.database, source)])
-        if not await _copy(session, source, target, True):
+        dump = await _dump(session, source)
+        if dump is None:
             return OK if attempt else Error(NO_SUCH_KEY)
+        if dump != copied:  # A new term also fails the watch, and a second copy could undo later writes.
+            await _restore(session, target, dump, True)
+            copied = dump
         if await _transact(session, [[b"del", source]], watched):
             return OK
     raise Error("ERR the key was copied but not removed, because it keeps changing; use a common hash tag")
 
 
-async def _copy(session: Session, source: bytes, target: bytes, replaces: bool) -> bool:
-    dump, ttl = await _transact(session, [[b"dump", source], [b"pttl", source]])
+@dataclass
+class _Dump:
+    payload: bytes
+    expiry_time: bytes
+    ttl_ms: int = field(compare=False)
+
+
+async def _dump(session: Session, source: bytes) -> _Dump | None:
+    """Raises CrossSlot for an entry with tags, whose copy could escape a concurrent invalidation."""
+    dump, expiry, ttl = await _transact(
+        session, [[name, source] for name in (b"dump", b"expiretime", b"pttl")]
+    )
     ttl_ms = int(ttl[1:])
     if ttl_ms < -1:
-        return False
-    restore = [b"restore", target, b"%d" % max(0, ttl_ms), dump[dump.index(b"\n") + 1 : -2]]
+        return None
+    payload = dump[dump.index(b"\n") + 1 : -2]
+    if has_tags(payload):
+        raise CrossSlot("CROSSSLOT An entry with invalidation tags can be copied only within its hash tag")
+    return _Dump(payload, expiry, max(0, ttl_ms))
+
+
+async def _restore(session: Session, target: bytes, dump: _Dump, replaces: bool) -> bool:
+    restore = [b"restore", target, b"%d" % dump.ttl_ms, dump.payload]
     [reply] = await _transact(session, [[*restore, b"replace"] if replaces else restore])
     if reply == encode(Error(BUSY_KEY), session.version):
         return False

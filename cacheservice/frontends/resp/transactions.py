@@ -150,7 +150,8 @@ def _check_stages(connection: Connection, parts: list[list[list[bytes]]], watche
 @command(
     "watch",
     -2,
-    "The keys must have the transaction's hash tag. `DEL` of a missing key counts as a change. "
+    "The keys must have the transaction's hash tag. `DEL` of a missing key counts as a change, "
+    "and so does any node's failure, arrival or departure. "
     "A missing key that is created and then expires or is evicted does not.",
 )
 async def watch(connection: Connection, args: list[bytes]) -> Reply:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
+from xxhash import xxh3_64_intdigest
+
 from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.collections.edit import Edit, Part, composed
 from cacheservice.node.collections.encoding import check_count, check_size, count_in, kind_at, wrong_kind
+from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, own_expiry, start_of
 from cacheservice.node.operations import Transaction
 from cacheservice.node.shard.namespaces import RegionMode
@@ -73,6 +76,17 @@ class Keyspace:
     def version(self, key: str) -> int:
         """Returns a number that changes when the key is written or expires. Staged writes do not count."""
         return self._shard.version(key) * 2 + (1 if self.kind(key) else 0)
+
+    def watch_state(self, key: str) -> int:
+        """Returns a digest that changes with `version`, when a hash field expires, and with the term.
+
+        A new term may roll back a write that the watcher has read, and so restore the watched version.
+        """
+        fields = 0
+        if self.kind(key) == "hash":
+            stored = self.collection(key)
+            fields = PackedHash(stored.packed, stored.start, now=stored.now).size
+        return xxh3_64_intdigest(b"%d %d %d" % (self._shard.term, self.version(key), fields))
 
     def ttl_ms(self, key: str) -> int:
         """Returns the remaining time to live; 0 if the key is missing or never expires."""

@@ -174,6 +174,7 @@ class Shard:
         """Whether changes come with a `Change.delta`, which only replicas need."""
         self._clock = clock
         self._versions = HybridLogicalClock(clock)
+        self.term = 0
         self.max_response_bytes = max_response_bytes
         self.max_collection_bytes = max_collection_bytes
         self.max_value_bytes = max_value_bytes
@@ -994,6 +995,7 @@ class Shard:
 
     def term_began(self, term: int, first_version: int) -> None:
         """Makes all versions that are assigned here from now on higher than the term's `first_version`."""
+        self.term = term
         self._versions.term_began(term, first_version)
 
     @property

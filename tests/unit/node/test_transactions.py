@@ -16,10 +16,11 @@ from cacheservice.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from cacheservice.node.operations import TO_LOAD, GetOutcome, Transaction, TransactionResult
+from cacheservice.node.operations import TO_LOAD, GetOutcome, Increment, Transaction, TransactionResult
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.transactions import execute
+from cacheservice.node.tasks import resolve
 from cacheservice.resp.protocol import encode
 from cacheservice.resp.transaction import build
 from cacheservice.server.auth.access import required_rights
@@ -148,6 +149,48 @@ async def test_compression_change_feed_and_statistics() -> None:
     result, _ = execute(node.shard, node.clock, transaction("MGET a:49 a:{a:49}"), 10_000)
     assert result == TransactionResult([encode([None, record(49)], 2)])
     assert (node.store.stats.hits, node.store.stats.misses) == (1, 1)
+
+
+async def watch(cluster: Cluster, key: str) -> dict[str, int]:
+    result = await cluster.one("n1", build([], 2, 0, {key: 0}))
+    assert isinstance(result, TransactionResult)
+    return {key: int(result.response[0])}
+
+
+async def test_a_watch_fails_if_a_write_was_read_and_then_rolled_back(cluster: Cluster) -> None:
+    await run(cluster, f"SET {A} 5")
+    watched = await watch(cluster, A)
+    cluster.nodes["n2"].shard.apply(Increment(A, 1))
+    assert await run(cluster, f"GET {A}") == ["6"]
+    cluster.crash("n2")
+    await cluster.one("n1", build([[b"SET", A.encode(), b"7"]], 2, 0, watched))
+    assert await run(cluster, f"GET {A}") == ["5"]
+
+
+async def test_the_expiry_of_a_field_changes_a_watched_key(cluster: Cluster) -> None:
+    await run(cluster, f"HSET {A} a 1 b 2", f"HPEXPIRE {A} 100 FIELDS 1 a")
+    watched = await watch(cluster, A)
+    await asyncio.sleep(0.05)
+    assert await watch(cluster, A) == watched
+    await asyncio.sleep(0.1)
+    assert await watch(cluster, A) != watched
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+async def test_a_long_strict_transaction_gets_its_turn(via: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.node.primary.SHORT_MS", 0)
+    cluster = await Cluster(namespaces=STRICT).start()
+    assert await run(cluster, f"INCR {A}", f"INCR {A}", via=via) == [":1", ":2"]
+
+
+async def test_a_postponed_retry_does_not_hide_the_first_attempt(cluster: Cluster) -> None:
+    cluster.mute.add("n2")
+    cluster.nodes["n3"].primary.queued[A] = 1
+    batch = [transaction(f"INCR {A}"), transaction(f"INCR {B}")]
+    relayed = asyncio.ensure_future(resolve(cluster.nodes["n1"].coordinator.route(batch, 5_000, hops_left=1)))
+    await cluster.until(lambda: "n3" in cluster.holders(A))
+    cluster.crash("n2")
+    assert [type(each) for each in await relayed] == [OutcomeUnknown] * 2
 
 
 async def test_an_expiry_changes_a_watched_key(cluster: Cluster) -> None:

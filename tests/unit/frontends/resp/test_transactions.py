@@ -98,8 +98,27 @@ async def test_restore_checks_its_payload_and_rename_keeps_tags(redis: RedisClie
     for damaged in b"other", b"cacheservice1\0text", b"cacheservice0\xff\0\0":
         assert (await redis(["RESTORE", "a", "0", damaged])).startswith("ERR")
     tagged = b"cacheservice0one\0two\0\0va\0\0lue"
-    assert await redis.pipeline(["RESTORE", "a", "0", tagged], "RENAME a b") == [b"OK", b"OK"]
+    assert await redis.pipeline(["RESTORE", "{b}a", "0", tagged], "RENAME {b}a b") == [b"OK", b"OK"]
+    for command in "RENAME b c", "COPY b c":  # The copy could escape an invalidation of its tags.
+        assert (await redis(command)).startswith("CROSSSLOT")
     assert await redis.pipeline("DUMP b", "GET b") == [tagged, b"va\0\0lue"]
+
+
+async def test_strict_keys_are_renamed_only_atomically() -> None:
+    async with redis_cluster(3, namespaces={"lock": {"consistency": "strict"}}) as cluster:
+        redis = await cluster.connect()
+        assert await redis("MSET a 1 lock:a 2") == b"OK"
+        for command in "RENAME lock:a a", "RENAME a lock:a":
+            assert (await redis(command)).startswith("CROSSSLOT")
+        assert await redis("MGET a lock:a") == [b"1", b"2"]
+
+
+async def test_no_part_runs_if_the_node_joins_meanwhile(cluster: RedisCluster, redis: RedisClient) -> None:
+    for before, after in (["MULTI", "INCR a"], ["INCR a"]), (["WATCH a"], ["MULTI", "INCR a"]):
+        cluster.servers["n1"]._admission.is_open = False
+        assert (await redis.pipeline(*before))[-1].startswith("LOADING")
+        cluster.servers["n1"]._admission.is_open = True
+        assert (await redis.pipeline(*after, "EXEC", "GET a"))[-1] is None
 
 
 def test_each_key_belongs_to_one_database() -> None:
