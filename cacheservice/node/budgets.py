@@ -172,6 +172,11 @@ class BudgetedTable(Generic[Key, Value]):
                     del self._sizes[account]
                 return
 
+    @property
+    def size(self) -> int:
+        """Bytes in all rows."""
+        return self._budget.total
+
     def is_overdrawn(self) -> bool:
         return self._budget.total > self._budget.limit
 

@@ -323,6 +323,8 @@ class SkippedEntries:
         self.by_reason: dict[str, int] = {}
         self.read = 0
         """Number of the snapshot's entries that were offered to the store, or had expired."""
+        self.has_future_fence = False
+        """Whether an invalidation was left out, because the clock cannot follow its version."""
 
     @property
     def total(self) -> int:

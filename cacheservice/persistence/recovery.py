@@ -245,8 +245,11 @@ async def _store(
                 return block
         async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
             if block.kind == FENCES:
-                for row in rows:
-                    node.invalidations.record(fence_from(row))
+                for fence in map(fence_from, rows):
+                    if node.shard.version_above(fence.version) > fence.version:
+                        node.invalidations.record(fence)
+                    else:
+                        left_out.has_future_fence = True
             else:
                 changes = restored_changes(block.kind, rows, shift, taken.strict_shift, node.shard.namespaces)
                 changes = without_expired(changes, clock.now_ms())

@@ -400,6 +400,8 @@ class Restorer:
         changes = await files.enter_async_context(aclosing(_read(journaled)))
         background = await restore(node, self._clock, taken, blocks, timeout_ms, changes, left_out)
         self._check_losses(node.shard, found)
+        if len(node.shard.store) or background is not None:
+            self._check_fences(found)
         self.stats.entries = len(node.shard.store)
         self._background = background
         await in_thread(found.keep_if_partly_restored, left_out.by_reason, has_unread=background is not None)
@@ -428,6 +430,14 @@ class Restorer:
                 f"cannot start, because it would lose {len(lost):,} durable entries of {found}: "
                 f"{FUTURE_VERSION if is_behind else NO_ROOM}. These files are unchanged. Correct the cause, "
                 "or give the entries up by starting once with --skip-unusable-files true"
+            )
+
+    def _check_fences(self, found: RecoveryFiles) -> None:
+        """Raises UnusableFiles if restored entries may have been invalidated."""
+        if self.stats.left_out.has_future_fence and not self._config.skip_unusable_files:
+            raise UnusableFiles(
+                f"cannot start, because an invalidation in {found} is over ten years ahead of the clock. "
+                "Correct the clock, or ignore the invalidation with --skip-unusable-files true"
             )
 
     async def _check_gap(self, node: Node, folder: DataFolder) -> bool:

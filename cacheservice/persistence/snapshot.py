@@ -437,6 +437,8 @@ async def capture(
     Fills `dictionaries` with each namespace's highest-ranked compression dictionary in use, and calls `pause`
     after every second step.
     """
+    # These precede the snapshot's journal and write intents, and the table may drop them before the end.
+    unswept = list(chain.from_iterable(shard.running_sweeps.values()))
     levels = [BlockBuilder(warmth) for warmth in range(OLDER + LEVELS)]
     since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS
     namespaces = shard.namespaces
@@ -467,7 +469,7 @@ async def capture(
         rows = [tombstone_row(key, version) for key, version in versions if version]
         yield SnapshotBlock(TOMBSTONES, 0, rows)
         await asyncio.sleep(0)
-    fences = list(shard.fences)
+    fences = [*unswept, *shard.fences]
     for start in range(0, len(fences), DELETIONS_PER_BLOCK):
         yield SnapshotBlock(FENCES, 0, list(map(fence_row, fences[start : start + DELETIONS_PER_BLOCK])))
         await asyncio.sleep(0)

@@ -12,7 +12,6 @@ import pytest
 from cacheservice.errors import NotOnDisk
 from cacheservice.node.operations import Increment, IncrementResult, Set, SetResult
 from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
 from tests.simulation.test_snapshots import read
@@ -165,30 +164,6 @@ def test_nothing_is_lost_that_was_acknowledged_while_a_disk_was_full(seed: int) 
 @pytest.mark.parametrize("has_full_disk", [False, True])
 def test_nothing_is_lost_that_is_older_than_a_second(seed: int, has_full_disk: bool) -> None:
     run(story(seed, JournalMode.SECOND, lose_a_disk=False, has_full_disk=has_full_disk))
-
-
-def test_an_invalidation_reaches_a_node_that_returns_first_and_without_it() -> None:
-    async def scenario() -> list[str]:
-        world = World(0, 2, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
-        try:
-            await world.until_whole(30)
-            await world.nodes["n2"].serve(Set("cart:1", b"old"), TIMEOUT_MS)
-            world.disks.full.add("n1")
-            done = await world.nodes["n2"].node.invalidations.invalidate(
-                FenceKind.PREFIX, "cart:", TIMEOUT_MS
-            )
-            assert not done.unreachable
-            world.stop()
-            world.disks.full.clear()
-            for name in ("n1", "n2"):
-                world.start(name)
-                await asyncio.sleep(10)
-            await world.until_whole(60)
-            return [name for name, node in world.nodes.items() if len(node.node.shard.store)]
-        finally:
-            world.stop()
-
-    assert run(scenario()) == []
 
 
 COUNTERS = [f"{namespace}:{number}" for namespace in ("durable", "strict") for number in range(8)]

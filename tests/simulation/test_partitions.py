@@ -307,16 +307,53 @@ def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
 
 
 @pytest.mark.slow
-def test_an_applied_invalidation_covers_unavailable_keys_when_they_return() -> None:
+@pytest.mark.parametrize("fault", ["full", "hung"])
+@pytest.mark.parametrize("node_id", ["n1", "n2"])
+def test_an_invalidation_needs_the_disk_of_every_member(fault: str, node_id: str) -> None:
+    async def story(world: World) -> None:
+        def invalidate(prefix: str) -> Awaitable[object]:
+            node = world.nodes["n1"]
+            return node.spawn(node.node.invalidations.invalidate(FenceKind.PREFIX, prefix, 3_000))
+
+        getattr(world.disks, fault).add(node_id)
+        for outcome in (None, "refused" if fault == "full" else None):
+            with pytest.raises(Unavailable, match=node_id) as raised:
+                await invalidate("cart:")
+            assert raised.value.metadata.get("invalidation") == outcome
+        await invalidate("page:")
+        getattr(world.disks, fault).clear()
+        await asyncio.sleep(1)
+        await invalidate("cart:")
+
+    carts = Namespaces(NamespacePolicy(), {"cart": NamespacePolicy(journal=JournalMode.WRITE)})
+    simulate(3, story, carts, has_disks=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_midway", [False, True])
+def test_an_invalidation_is_not_applied_without_the_holders_of_journaled_keys(is_midway: bool) -> None:
     async def story(world: World) -> None:
         key, coordinator = key_of(world, "n2", "n3"), world.nodes["n1"]
         await call(world, "n2", Set(key, b"old", tags=("t",)))
-        isolate(world, "n2")
-        isolate(world, "n3")
-        with pytest.raises(Unavailable, match="some keys are unavailable") as raised:
+        sender: Any = coordinator.node.invalidations.sender
+        send = sender.send
+
+        def lose_holders() -> None:
+            isolate(world, "n2")
+            isolate(world, "n3")
+
+        def send_without_holders(*arguments: Any) -> Any:
+            lose_holders()
+            return send(*arguments[:2], 1_000)
+
+        if is_midway:
+            sender.send = send_without_holders
+        else:
+            lose_holders()
+        with pytest.raises(Unavailable, match="start the missing nodes") as raised:
             await coordinator.spawn(coordinator.node.invalidations.invalidate(FenceKind.TAG, "t", 60_000))
-        assert raised.value.metadata["invalidation"] == "applied"
+        assert raised.value.metadata.get("invalidation") == (None if is_midway else "refused")
         await heal(world)
-        assert not (await call(world, "n2", Get(key))).value
+        assert bool((await call(world, "n2", Get(key))).value) is not is_midway
 
     simulate(5, story, Namespaces(NamespacePolicy(journal=JournalMode.WRITE)), has_disks=True)

@@ -18,7 +18,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.shard.tombstones import Fence, Fences
+from cacheservice.node.shard.tombstones import FENCE_BYTES, Fence, Fences, fence_bytes
 
 FENCES_PER_REQUEST = 1_000
 RELAYED_FENCES = 16_000
@@ -32,6 +32,18 @@ class _Backlog:
         self.fences = dict.fromkeys(fences)
         self.due = len(self.fences)
         """The process has caught up once this many have been delivered."""
+        self.size = sum(map(fence_bytes, self.fences))
+
+    def extend(self, fences: Iterable[Fence]) -> None:
+        new = dict.fromkeys(fence for fence in fences if fence not in self.fences)
+        self.fences.update(new)
+        self.size += sum(map(fence_bytes, new))
+
+    def delivered(self, fences: Sequence[Fence]) -> None:
+        for fence in fences:
+            del self.fences[fence]
+            self.size -= fence_bytes(fence)
+        self.due = max(0, self.due - len(fences))
 
 
 class FenceSender:
@@ -111,13 +123,13 @@ class FenceSender:
         self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(fences) for peer in peers}
 
     def _queue(self, peer: tuple[str, int], fences: Sequence[Fence]) -> None:
-        """A backlog that grows to twice the size of the table is replaced by the table."""
-        queued = self._backlogs[peer].fences
-        queued.update(dict.fromkeys(fences))
-        if len(queued) > 2 * len(self._table) + FENCES_PER_REQUEST:
+        """A backlog that grows to twice the bytes of the table is replaced by the table."""
+        backlog = self._backlogs[peer]
+        backlog.extend(fences)
+        if backlog.size > 2 * self._table.size + FENCES_PER_REQUEST * FENCE_BYTES:
             self._backlogs[peer] = _Backlog(self._table)
             has_seat = peer[1] > 0
-            if has_seat and any(fence.version <= self._table.forgotten for fence in queued):
+            if has_seat and any(fence.version <= self._table.forgotten for fence in backlog.fences):
                 self._on_gap()
 
     async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:
@@ -125,9 +137,7 @@ class FenceSender:
             batch = list(islice(backlog.fences, FENCES_PER_REQUEST))
             if node_id in self._peers.unreachable or await self._request(node_id, batch, timeout_ms) is None:
                 return
-            for fence in batch:
-                del backlog.fences[fence]
-            backlog.due = max(0, backlog.due - len(batch))
+            backlog.delivered(batch)
 
     async def _request(self, node_id: str, fences: list[Fence], timeout_ms: int) -> int | None:
         try:

@@ -50,10 +50,7 @@ class InvalidationResult:
     removed: int
     """Removed entries, each counted only by its primary."""
     unreachable: tuple[str, ...]
-    """Nodes that may still hold some entries; they get the fence as soon as they respond.
-
-    This node is among them if it could not put the fence on its disk.
-    """
+    """Nodes that may still hold some entries; they get the fence as soon as they respond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +109,6 @@ class Invalidations:
         self._sweeps = sweeps
         self._transport = transport
         self._peers = peers
-        self._in_flight: set[asyncio.Task[int]] = set()
         self._admitted = 0
         """Number of tags and prefixes in the invalidations that this node is coordinating."""
         self._admitting = asyncio.Lock()
@@ -195,7 +191,7 @@ class Invalidations:
         while self._clock.now_ms() < give_up_at:
             with before_fence(is_first=is_first):
                 announcement = await self._announce(kind, patterns, deadline, give_up_at)
-                self._require_quorums(announcement.fences)
+                self._require_available(announcement.fences)
             if announcement.closed_at <= deadline and self._clock.now_ms() < announcement.open_until:
                 result, is_complete = await self._execute(announcement, deadline, give_up_at)
                 removed, is_first = removed + result.removed, False
@@ -231,10 +227,10 @@ class Invalidations:
             asked = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
             versions = await asyncio.gather(*(ask(each, above, within_ms, fences) for each in asked))
             await self._until_excluded(unreachable, give_up_at)
-            return self._shard.version_above(max(versions, default=0))
+            return self.next_version(max(versions, default=0), 0, [])
 
         processes, announced = self.sender.processes(), [Fence(kind, pattern, 0) for pattern in patterns]
-        self._require_quorums(announced)  # Otherwise retries would fill the nodes with announcements.
+        self._require_available(announced)  # Otherwise retries would fill the nodes with announcements.
         self.next_version(0, open_ms, announced)
         version = await highest_version(0, open_ms, announced)
         # All clocks must pass the fence before it exists. If it arrived late, it would remove later writes.
@@ -247,7 +243,7 @@ class Invalidations:
     ) -> tuple[InvalidationResult, bool]:
         """Applies the fences on all nodes. Returns False with the result if an edit may have escaped them."""
         fences, unreachable = announcement.fences, announcement.unreachable
-        covered = self._require_quorums(fences)
+        covered = self._require_available(fences)
         for fence in fences:
             self._shard.fence(fence)
         durable = self._wait_durable(fences, max(1, deadline - self._clock.now_ms()))
@@ -260,31 +256,34 @@ class Invalidations:
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
         removed = await sweep + sum(remote.values())
+        await self._confirm_durable(durable)
         if any(map(self._ownership.configuration.refuses_keys, covered)):
-            # A coordinator that is cut off gets here too, as the only member of its own term.
-            is_applied = is_complete and all(map(self._ownership.configuration.has_quorum, covered))
+            is_applied = is_complete and all(map(self._may_fence, covered))
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
             raise NoOwnerReachable(
                 "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry",
                 **({INVALIDATION_KEY: APPLIED} if is_applied else {}),
             )
         unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
-        if durable is not None:
-            await durable.future
-            unreachable += [self._node_id] if durable.result() else []
         return InvalidationResult(removed, tuple(unreachable)), is_complete
 
-    def _require_quorums(self, fences: list[Fence]) -> set[Guarantee]:
-        """Returns the guarantees that fences of one kind cover. Raises NoOwnerReachable without a quorum."""
+    def _require_available(self, fences: list[Fence]) -> set[Guarantee]:
+        """Returns the guarantees that fences of one kind cover, or raises NoOwnerReachable."""
         distinct = fences if fences and fences[0].kind is FenceKind.PREFIX else fences[:1]
         covered = {guarantee for fence in distinct for guarantee in self._covered(fence)}
-        # Behind a partition, a fence without its quorum could later remove newer journaled or strict writes.
-        if not all(map(self._ownership.configuration.has_quorum, covered)):
+        if not all(map(self._may_fence, covered)):
             raise NoOwnerReachable(
-                "not invalidated: no majority for some journaled or strict keys; "
+                "not invalidated: some journaled or strict keys lack their majority or their holders; "
                 "start the missing nodes and retry"
             )
         return covered
+
+    def _may_fence(self, guarantee: Guarantee) -> bool:
+        """A fence may remove unavailable keys at any later time. Only volatile keys allow that."""
+        current = self._ownership.configuration
+        if guarantee is Guarantee.VOLATILE:
+            return current.has_quorum(guarantee)
+        return not current.refuses_keys(guarantee)
 
     def _has_reached_all(self, announcement: _Announcement, confirmed: Collection[str]) -> bool:
         """Whether all present members got the announcement, and have confirmed its fences."""
@@ -306,12 +305,19 @@ class Invalidations:
 
         while missing := sorted(filter(is_awaited, node_ids)):
             if self._clock.now_ms() >= deadline:
-                raise NotReady(f"{', '.join(missing)} did not confirm the invalidation in time")
+                raise NotReady(
+                    f"{', '.join(missing)} did not confirm the invalidation in time; "
+                    "if this persists, check the disks and clocks"
+                )
             await self._agreement.changed(deadline - self._clock.now_ms())
 
     def next_version(self, above: int, fence_within_ms: int, fences: Sequence[Fence]) -> int:
-        """Serves `Transport.next_version`."""
-        version = self._shard.version_above(above)
+        """Serves `Transport.next_version`. Raises NotReady if this node could not apply the fences."""
+        version, journal = self._shard.version_above(above), self._shard.journal
+        if version <= above:
+            raise NotReady(f"not invalidated: the clock of {self._node_id} is over ten years behind another")
+        if journal is not None and journal.failure and any(map(journal.must_sync, fences)):
+            raise NotReady(f"not invalidated, because the disk of {self._node_id} fails: {journal.failure}")
         self._shard.origins.announcements.add(fences, version, fence_within_ms)
         return version
 
@@ -319,7 +325,7 @@ class Invalidations:
         """Applies tag and prefix invalidations from another node.
 
         Returns how many of the removed entries this node is the primary of. Raises NotReady for a version
-        that this node's clock cannot follow, so that the sender repeats it.
+        that this node's clock cannot follow, and for a disk error, so that the sender repeats the fences.
         """
         removed, durable, has_known = 0, None, False
         sweeps: list[asyncio.Future[int]] = []
@@ -337,12 +343,17 @@ class Invalidations:
         for sweep in sweeps:
             removed += await sweep
         # The sweep of a known fence, or of a later one, may not have ended.
-        if has_known and self._in_flight:
-            await asyncio.wait(self._in_flight)
-        if durable is not None:
-            # A disk error is tolerable: a starting node gets the fences from its peers.
-            await durable.future
+        if has_known and self._shard.running_sweeps:
+            await asyncio.wait(self._shard.running_sweeps)
+        await self._confirm_durable(durable)
         return removed
+
+    async def _confirm_durable(self, durable: Deferred[str] | None) -> None:
+        """Raises NotReady for a disk error. A recorded gap is not enough, since all holders may have one."""
+        if durable is not None:
+            await durable.future
+            if failure := durable.result():
+                raise NotReady(f"invalidated, but not on the disk of {self._node_id}: {failure}")
 
     def _wait_durable(self, fences: list[Fence], timeout_ms: int) -> Deferred[str] | None:
         """Waits for recorded fences to be journaled; the result is any disk error. None if not required."""
@@ -358,14 +369,9 @@ class Invalidations:
         The fences are already recorded, so nobody would remove the entries later.
         """
         sweep = asyncio.create_task(self._sweep(fences))
-        self._in_flight.add(sweep)
-        self._shard.sweeps_running += 1
-        sweep.add_done_callback(self._on_swept)
+        self._shard.running_sweeps[sweep] = fences
+        sweep.add_done_callback(self._shard.running_sweeps.pop)
         return asyncio.shield(sweep)
-
-    def _on_swept(self, sweep: asyncio.Task[int]) -> None:
-        self._in_flight.discard(sweep)
-        self._shard.sweeps_running -= 1
 
     async def _sweep(self, fences: list[Fence]) -> int:
         kind = fences[0].kind

@@ -184,12 +184,16 @@ class Journal:
         wait = _DurabilityWait(done, records.on_disk, max(1, timeout_ms * 3 // 4), on_failure)
         return Deferred(wait.ready, (wait.result,))
 
+    def must_sync(self, fence: Fence) -> bool:
+        """Whether the fence may cover a namespace with `journal = "write"`."""
+        return self._mode_of(fence) is JournalMode.WRITE
+
     def wait_for_fence(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
         """Waits until a fence that was just recorded is durable; the result is the disk error, or empty.
 
         Returns None unless the fence may cover a namespace with `journal = "write"`.
         """
-        if self._mode_of(fence) is not JournalMode.WRITE:
+        if not self.must_sync(fence):
             return None
         return self.wait_durable("", timeout_ms, lambda _, failure: failure)
 

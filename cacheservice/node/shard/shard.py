@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from asyncio import Task
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Final, cast
@@ -158,8 +159,8 @@ class Shard:
         self.budgets = budgets or Budgets()
         self.fences = Fences(clock, self.budgets, namespaces)
         self.origins = Origins(store, clock, self.fences, namespaces)
-        self.sweeps_running = 0
-        """While it is not 0, the store may hold entries that a fence covers."""
+        self.running_sweeps: dict[Task[int], list[Fence]] = {}
+        """The fences whose entries the store may still hold, by the task that removes them."""
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
         self.settling = Settling(clock, namespaces)
@@ -470,7 +471,7 @@ class Shard:
 
     def sweep_key(self, key: str, now: int) -> None:
         """Removes an invalidated entry ahead of its sweep, so that no write derives from it."""
-        packed = self.store.peek(key, now) if self.sweeps_running else None
+        packed = self.store.peek(key, now) if self.running_sweeps else None
         if packed is not None and self.fences.covers(key, packed):
             self.store.drop(key)
             self._part(key).stats.invalidated += 1

@@ -178,6 +178,10 @@ class Fence(NamedTuple):
     version: int
 
 
+def fence_bytes(fence: Fence) -> int:
+    return FENCE_BYTES + text_bytes(fence.pattern)
+
+
 class Fences:
     """The tag and prefix invalidations of the last ten minutes, with the highest version for each pattern."""
 
@@ -217,8 +221,7 @@ class Fences:
             return False
         if known is not None:
             self._remove(name)
-        size = FENCE_BYTES + text_bytes(fence.pattern)
-        self._table.put(name, (fence.version, self._clock.now_ms()), fence.pattern, size)
+        self._table.put(name, (fence.version, self._clock.now_ms()), fence.pattern, fence_bytes(fence))
         self.added += 1
         if fence.kind is FenceKind.PREFIX:
             length = len(fence.pattern)
@@ -277,6 +280,11 @@ class Fences:
         self._expire()
         rows = islice(self._found.items(), max(0, len(self._found) - count), None)
         return [Fence(kind, pattern, version) for (kind, pattern), (version, _) in rows]
+
+    @property
+    def size(self) -> int:
+        """The sum of `fence_bytes` over the table."""
+        return self._table.size
 
     def __iter__(self) -> Iterator[Fence]:
         return iter(self.latest(len(self._found)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from math import inf
 from random import Random
 
@@ -12,7 +13,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
-from cacheservice.errors import NotOnDisk, OutcomeUnknown
+from cacheservice.errors import NotOnDisk, NotReady, OutcomeUnknown
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.deferred import Deferred, T
 from cacheservice.node.node import Node, NodeConfig
@@ -324,4 +325,5 @@ async def test_an_invalidation_is_on_the_disk_if_what_it_covers_has_to_be(patter
     notes = journal.take()
     assert bool(notes.fences) is (pattern != "page:")
     notes.settle("full")
-    assert (await invalidating).unreachable == (("n1",) if waits else ())
+    with pytest.raises(NotReady, match="not on the disk of n1: full") if waits else nullcontext():
+        await invalidating

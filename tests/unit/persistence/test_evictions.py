@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cacheservice.clock import ManualClock, SystemClock
+from cacheservice.clock import MAX_FOLLOWED_MS, ManualClock, SystemClock
 from cacheservice.node.operations import Get, Set
 from cacheservice.node.shard.quotas import Quota, Quotas
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -99,3 +99,18 @@ async def test_an_entry_of_a_snapshot_that_found_no_room_stays_out(tmp_path: Pat
     for max_memory in (1 << 20, 1 << 24):
         async with life(tmp_path, max_memory=max_memory, skip_unusable_files=True) as node:
             assert not node.held()
+
+
+async def test_a_restore_ignores_a_fence_from_the_future_only_if_asked(tmp_path: Path) -> None:
+    clock = ManualClock()
+    async with life(tmp_path, clock=clock) as node:
+        await node.set("first")
+        clock.jump_wall(2 * MAX_FOLLOWED_MS)
+        version = node.node.shard.next_version()
+        await node.node.invalidations.apply([Fence(FenceKind.PREFIX, "first", version)])
+        clock.jump_wall(-2 * MAX_FOLLOWED_MS)
+    with pytest.raises(UnusableFiles, match="an invalidation"):
+        async with life(tmp_path, clock=clock):
+            pass
+    async with life(tmp_path, clock=clock, skip_unusable_files=True) as node:
+        assert node.held() == ["first"]

@@ -19,7 +19,7 @@ from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 from cacheservice.persistence.blocks import ENTRIES as ENTRIES_KIND
 from cacheservice.persistence.blocks import (
     ENTRIES_PER_GROUP,
@@ -227,3 +227,20 @@ def test_a_node_waits_for_a_majority_and_one_owner_of_each_key(before: str, back
     last = successor(Survey({each.node_id: Status(1, 2, each) for each in places}), frozenset(before), 1)
     assert last is not None
     assert missing_nodes(last, set(back)) == list(awaited)
+
+
+async def test_a_snapshot_has_the_fence_of_a_running_sweep_although_it_is_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = ManualClock(NOW)
+    node, is_captured = node_with(clock), asyncio.Event()
+    node.shard.merge(Change.of("key", Entry(b"old", 1, NOW)))
+    monkeypatch.setattr(node.sweeps, "remove", lambda *_: is_captured.wait())
+    applying = asyncio.create_task(node.invalidations.apply([Fence(FenceKind.PREFIX, "k", 2)]))
+    await asyncio.sleep(0)
+    clock.advance(FENCE_MS)
+    blocks = [block async for block in capture(node.shard, clock)]
+    is_captured.set()
+    await applying
+    blocks.sort(key=lambda block: block.restore_order)
+    assert not (await restored(blocks, SnapshotTime.of(clock), clock)).shard.holds("key")

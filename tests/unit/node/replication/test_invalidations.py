@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
+from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.replication import fence_sender
@@ -213,7 +213,7 @@ async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Clust
     while not len(cluster.nodes["n1"].shard.fences):
         await asyncio.sleep(0)
     caller.cancel()
-    while invalidations._in_flight:
+    while cluster.nodes["n1"].shard.running_sweeps:
         await asyncio.sleep(0)
     assert caller.cancelled()
     assert len(cluster.nodes["n1"].shard.store) == 0
@@ -405,3 +405,21 @@ async def test_a_coordinator_dies_with_the_backlog_of_an_excluded_node(
     cluster.crash("n1")
     await cluster.heal()
     assert held(cluster) == set()
+
+
+@pytest.mark.parametrize("ahead", ["n1", "n2"])
+async def test_no_fence_is_made_while_a_clock_is_too_far_ahead(cluster: Cluster, ahead: str) -> None:
+    cluster.clocks[ahead].skew_ms = 2 * MAX_FOLLOWED_MS
+    with pytest.raises(NotReady, match="clock") as raised:
+        await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    assert raised.value.metadata == {"invalidation": "refused"}
+    assert not any(len(node.shard.fences) for node in cluster.nodes.values())
+
+
+async def test_a_backlog_is_bounded_in_bytes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fence_sender, "FENCES_PER_REQUEST", 2)
+    invalidations, long = cluster.nodes["n1"].invalidations, "é" + "x" * 1_000
+    for version, prefix in enumerate([*map(str, range(20)), *[long] * 20], 1):
+        invalidations.record(Fence(FenceKind.PREFIX, prefix, version))
+    await asyncio.sleep(1)
+    assert 21 <= sum(count for _, target, count in fences_sent(cluster) if target == "n2") <= 25
