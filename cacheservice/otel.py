@@ -129,6 +129,11 @@ class Telemetry:
             description="Duration of the loaders' calls.",
             explicit_bucket_boundaries_advisory=DURATION_BOUNDARIES,
         )
+        self.repeats = meter.create_counter(
+            "cacheservice.client.invalidation.repeats",
+            unit="{attempt}",
+            description="Attempts to repeat an invalidation of unknown outcome; writes wait meanwhile.",
+        )
         self.unanswered = meter.create_counter(
             "cacheservice.client.unanswered",
             unit="{operation}",
@@ -187,6 +192,12 @@ class Sdk:
             self._waiting.clear()
         for client, start in waiting:
             start(client, telemetry)
+
+    def count_repeat(self, target: str, error: CacheServiceError | None = None) -> None:
+        """Counts an attempt to repeat an invalidation."""
+        if self.telemetry is not None:
+            failure = {} if error is None else {"error.type": error_type(error)}
+            self.telemetry.repeats.add(1, {**dict(server(target)), **failure})
 
     def count_unanswered(self, address: str, operations: int, error: CacheServiceError) -> None:
         """Counts operations that got no response from the node at `address`."""

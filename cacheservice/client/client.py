@@ -791,8 +791,13 @@ class Client(Commands[Value]):
                 "this Client is used in another event loop: make one in each, by `async with Client(...)`, or"
                 " use a SyncClient, which serves all threads"
             )
+        router, failed = None if self._is_closed else self._opened, self._failed_invalidations
         self._reset()
         self._loop = loop
+        if router is not None and (router.abandoned or failed):  # Later writes must still wait for these.
+            self._router().take_over(router.abandoned)
+            self._failed_invalidations = failed
+            self._start_repeats()
         return True
 
     def _rebind(self) -> bool:

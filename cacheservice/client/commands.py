@@ -55,6 +55,7 @@ from cacheservice.client.values.results import (
 )
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
+from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -596,9 +597,17 @@ class Commands(ABC, Generic[Value]):
         self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], prefix: str = "", tags: Iterable[str] = ()
     ) -> Invalidated:
         invalidation = Invalidation(rpc, self.nodes.time, prefix, frozenset(tags))
+
+        async def attempt(node: NodeStubs, timeout: float) -> Any:
+            try:
+                return await self._attempt(invalidation.send, node, timeout)
+            except CallFailed:
+                await invalidation.before_retry(self.nodes, self._known_topology())
+                raise
+
         try:
             with self._invalidating():
-                response = await self._call_irrevocable(invalidation.send, idempotent=True)
+                response = await self._call_irrevocable(attempt, idempotent=True)
         except GeneratorExit:
             raise
         except BaseException:
@@ -649,7 +658,9 @@ class Commands(ABC, Generic[Value]):
             def send(node: NodeStubs, timeout: float) -> Awaitable[topics_pb2.PublishResponse]:
                 return node.topics.Publish(request, timeout=timeout)
 
-            response = await self._call_irrevocable(send, idempotent=False, first=self._primary(topic))
+            response = await self._call_irrevocable(
+                partial(self._attempt, send), idempotent=False, first=self._primary(topic)
+            )
             return int(response.subscribers)
 
     # Sending
@@ -701,13 +712,13 @@ class Commands(ABC, Generic[Value]):
     async def _call_irrevocable(
         self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], *, idempotent: bool, first: str | None = None
     ) -> Any:
-        """Sends an invalidation or a message.
+        """Sends an invalidation or a message. `rpc` must go through `_attempt`.
 
         Later writes must wait until a lost attempt has expired, so it leaves them half of the timeout.
         """
         waited = await self._await_abandoned()
         return await self._call(
-            partial(self._attempt, rpc),
+            rpc,
             idempotent=idempotent,
             first=first,
             extra_seconds=-waited,

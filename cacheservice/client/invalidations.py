@@ -22,9 +22,11 @@ from cacheservice.errors import (
     REFUSED,
     CacheServiceError,
     DeadlineExceeded,
+    InvalidArgument,
     Overloaded,
     Unavailable,
 )
+from cacheservice.otel import sdk
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1.cluster_pb2 import Topology
 from cacheservice.wire import from_call
@@ -80,6 +82,14 @@ class Invalidation:
         if colon:
             return keys.by_default != (namespace in keys.exceptions)
         return keys.by_default or any(name.startswith(self.prefix) for name in keys.exceptions)
+
+    async def before_retry(self, nodes: Nodes, topology: Topology | None) -> None:
+        """Lets a lost attempt expire if protected keys are at stake. It could outbid the retry's fence."""
+        if topology is None and self.time() < self.live_until:
+            with suppress(CacheServiceError):
+                topology = await nodes.topology(self.live_until - self.time())
+        while self.needs_repeat(topology) and self.time() < self.live_until and not nodes.is_closed:
+            await nodes.channel_type.sleep(_POLL_SECONDS)
 
     async def until_ended(self) -> None:
         """Waits until no attempt can still choose a higher version than a repeat would."""
@@ -147,6 +157,7 @@ async def _repeat(
 ) -> None:
     """Repeats until the outcome is known. Slow attempts double the timeout, so that a long sweep fits."""
     backoff, timeout = Backoff(0.02, 1.0), max(timeout, _MIN_ATTEMPT_SECONDS)
+    has_warned = False
     while invalidation.needs_repeat(topology):
         began = nodes.time()
         try:
@@ -155,11 +166,15 @@ async def _repeat(
             else:
                 # As if not idempotent, so that no attempt overlaps with a lost one.
                 await nodes.call(invalidation.send, idempotent=False, timeout=timeout)
-        except _TRANSIENT:
+                sdk.count_repeat(nodes.targets[0])
+        except CacheServiceError as error:
+            sdk.count_repeat(nodes.targets[0], error)
+            if isinstance(error, InvalidArgument):
+                return  # The first attempt had the same arguments, but it may have had other rights.
+            if not (has_warned or isinstance(error, _TRANSIENT)):
+                has_warned = True
+                _log.warning("writes wait, because an invalidation cannot be repeated: %s", error)
             if nodes.time() - began > timeout / 3:
                 timeout = max(timeout, min(2 * timeout, _MAX_ATTEMPT_SECONDS))
             await invalidation.until_ended()
             await asyncio.sleep(backoff.next())
-        except CacheServiceError as error:
-            _log.warning("could not repeat an invalidation, which may still take effect: %s", error)
-            return

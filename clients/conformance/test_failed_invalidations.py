@@ -12,7 +12,14 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from cacheservice.errors import NotReady, Overloaded, PermissionDenied
+from cacheservice.errors import (
+    CacheServiceError,
+    InvalidArgument,
+    NotReady,
+    Overloaded,
+    PermissionDenied,
+    Unavailable,
+)
 from cacheservice.testing import LocalCluster, ProcessCluster
 from clients.conformance.adapter import Adapter, CallError, polling
 from tests.e2e.processes import settled, wait_settled
@@ -49,9 +56,14 @@ async def fail(client: Adapter, node: Coordinator, prefix: str = "cart:") -> Non
             await client("invalidate_prefix", prefix=prefix)
 
 
-async def test_writes_wait_until_a_repeat_succeeds(client: Adapter, node: Coordinator) -> None:
+@pytest.mark.parametrize(
+    "error", [NotReady("no majority", invalidation="refused"), PermissionDenied("revoked")]
+)
+async def test_writes_wait_until_a_repeat_succeeds(
+    client: Adapter, node: Coordinator, error: CacheServiceError
+) -> None:
     await fail(client, node)
-    node.error = NotReady("no majority", invalidation="refused")
+    node.error = error
     with pytest.raises(CallError, match=r"DEADLINE_EXCEEDED.*must be repeated"):
         await client("set", key="later", value=1)
     assert await eventually(client, "get", key="cart:a") == 1
@@ -60,14 +72,23 @@ async def test_writes_wait_until_a_repeat_succeeds(client: Adapter, node: Coordi
     assert await eventually(client, "get", key="cart:a") is None
 
 
-async def test_writes_go_on_if_no_repeat_is_needed_or_possible(client: Adapter, node: Coordinator) -> None:
+async def test_writes_go_on_if_no_repeat_is_needed(client: Adapter, node: Coordinator) -> None:
     for prefix, outcome in ("cart:", "refused"), ("cart:", "applied"), ("plain:", ""), ("pl", ""):
         node.error = Overloaded("failed", invalidation=outcome) if outcome else Overloaded("failed")
         await fail(client, node, prefix)
         await eventually(client, "set", key="later", value=1)
     await fail(client, node)
-    node.error = PermissionDenied("revoked")
+    node.error = InvalidArgument("prefix is too long")
     await eventually(client, "set", key="later", value=1)
+
+
+async def test_a_retry_does_not_overtake_a_lost_attempt(client: Adapter, node: Coordinator) -> None:
+    node.error = Unavailable("the connection broke")
+    await fail(client, node)
+    node.error = None
+    await eventually(client, "set", key="later", value=1)
+    (began, timeout), (retried, _) = node.attempts[:2]
+    assert retried > began + timeout / 2  # The node has computed the timeout a little before `began`.
 
 
 async def test_a_repeat_outlasts_the_timeout(client: Adapter, node: Coordinator) -> None:

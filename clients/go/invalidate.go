@@ -55,6 +55,9 @@ func (c *cluster) invalidate(ctx context.Context, p pattern, rpc invalidation) (
 		if !ended {
 			return status.FromContextError(ctx.Err()).Err()
 		}
+		if err := fromStatus(status.Convert(attempt.err)); attempt.unknown && isTransient(err) && !isCutOff(err) && c.mayProtect(p.prefix) {
+			await(ctx, c.life.Done()) // Until it expires, a lost attempt could outbid the retry's fence.
+		}
 		removed = attempt.removed
 		return attempt.err
 	})
@@ -150,7 +153,7 @@ func (c *cluster) finish(p pattern, rpc invalidation, attempts []*invalidationAt
 // timeout, so that a long sweep fits.
 func (c *cluster) repeat(prefix string, rpc invalidation, tried []*node) time.Time {
 	defer c.loads.forgetPrefix(prefix)
-	timeout := max(c.timeout, minRepeatAttempt)
+	timeout, hasWarned := max(c.timeout, minRepeatAttempt), false
 	for round := 0; c.life.Err() == nil && c.mayProtect(prefix); round++ {
 		n, began := c.pick(prefix, tried), time.Now()
 		ctx, cancel := context.WithTimeout(n.outgoing(c.life), timeout)
@@ -162,9 +165,12 @@ func (c *cluster) repeat(prefix string, rpc invalidation, tried []*node) time.Ti
 		}
 		n.observeError(c.life, a.err)
 		err := fromStatus(status.Convert(a.err))
-		if !isTransient(err) && !errors.Is(err, ErrOverloaded) {
-			c.log.Warn("cacheservice: could not repeat an invalidation, which may still take effect", "error", err)
-			break
+		if err.Code == codes.InvalidArgument {
+			break // The first attempt had the same arguments, but it may have had other rights.
+		}
+		if !hasWarned && !isTransient(err) && !errors.Is(err, ErrOverloaded) {
+			hasWarned = true
+			c.log.Warn("cacheservice: writes wait, because an invalidation cannot be repeated", "error", err)
 		}
 		if time.Since(began) > timeout/3 {
 			timeout = max(timeout, min(2*timeout, maxRepeatAttempt))

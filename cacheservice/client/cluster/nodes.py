@@ -90,7 +90,7 @@ class Nodes:
         """The header with the expected cluster id, so that nodes of other clusters refuse calls."""
         self._turn = 0
         self._closing: set[asyncio.Task[None]] = set()
-        self._is_closed = False
+        self.is_closed = False
 
     def _headers_for(self, address: str) -> bytes:
         return self._cluster_header if address in self._member_addresses else b""
@@ -211,10 +211,12 @@ class Nodes:
         for node in list(self._stubs.values()):
             node.probe()
 
-    async def topology(self) -> Topology:
+    async def topology(self, timeout: float | None = None) -> Topology:
         """Returns the cluster as one of the nodes sees it."""
         response = await self.call(
-            lambda node, timeout: node.cluster.Describe(DescribeRequest(), timeout=timeout), idempotent=True
+            lambda node, timeout: node.cluster.Describe(DescribeRequest(), timeout=timeout),
+            idempotent=True,
+            timeout=timeout,
         )
         return response.topology
 
@@ -222,7 +224,7 @@ class Nodes:
         """Returns the stubs of the node at `address`."""
         node = self._stubs.get(address)
         if node is None:
-            if self._is_closed:
+            if self.is_closed:
                 raise Unavailable("the client is closed")
             node = NodeStubs(
                 address,
@@ -243,7 +245,7 @@ class Nodes:
         return Unavailable(f"{error.message}: {node.connect_error}")
 
     async def close(self) -> None:
-        self._is_closed = True
+        self.is_closed = True
         await asyncio.gather(*(node.close() for node in self._stubs.values()), *self._closing)
         self._stubs.clear()
 

@@ -66,6 +66,7 @@ export class Repeats {
   async #repeat(call: Call): Promise<void> {
     const tried = new Set(call.tried);
     let timeoutMs = Math.max(this.settings.timeoutMs, MIN_ATTEMPT_MS);
+    let hasReported = false;
     for (let failures = 0; this.cluster.size && this.cluster.mayProtect(call.key); failures++) {
       const began = performance.now();
       const connection = this.cluster.choose(call.key, tried, began);
@@ -73,7 +74,12 @@ export class Repeats {
       if (connection) {
         const error = await this.#attempt(call, connection, began + timeoutMs);
         if (!error || error.metadata.invalidation === "applied" || !this.cluster.size) return;
-        if (!isTransient(error) && !error.metadata.clock_id) return this.settings.onError(error);
+        // The first attempt had the same arguments, but it may have had other rights.
+        if (error.reason === "INVALID_ARGUMENT") return;
+        if (!hasReported && !isTransient(error) && !error.metadata.clock_id) {
+          hasReported = true;
+          this.settings.onError(error);
+        }
         tried.add(connection.address);
         if (INCONCLUSIVE.has(error.reason) && !error.metadata.invalidation) lostUntil = began + timeoutMs;
         if (performance.now() - began > timeoutMs / 3)

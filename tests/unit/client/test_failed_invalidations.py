@@ -24,11 +24,14 @@ class Coordinator:
         self.error: CacheServiceError | None = NotReady("n2 did not confirm the invalidation in time")
         self.seconds = 0.0
         self.calls = self.executed = 0
+        self.attempts: list[tuple[float, float]] = []
+        """The start and the timeout of each call, in seconds."""
         invalidations: Any = cluster.servers["n1"]._node.invalidations
         self._execute, invalidations.invalidate = invalidations.invalidate, self._invalidate
 
     async def _invalidate(self, *arguments: Any) -> Any:
         self.calls += 1
+        self.attempts.append((asyncio.get_running_loop().time(), arguments[-1] / 1_000))
         executing = self._execute(*arguments)  # Its deadline counts from here.
         try:
             await asyncio.sleep(self.seconds)
@@ -93,3 +96,22 @@ async def test_a_sync_client_repeats_until_it_is_closed(meanwhile: str, tmp_path
     async with LocalCluster(namespaces=NAMESPACES, data_dir=tmp_path) as cluster:
         left = await asyncio.to_thread(play, Coordinator(cluster))
         assert left == (b"old" if meanwhile == "close" else None)
+
+
+async def test_a_repeat_continues_in_the_next_event_loop(tmp_path: Path) -> None:
+    async def fail(cache: Client) -> None:
+        await cache.set("cart:a", b"old", tags=["t"])
+        with pytest.raises(NotReady):
+            await cache.invalidate_tag("t")
+        await cache.nodes.close()  # Or the sockets would outlive their loop.
+
+    async def go_on(cache: Client) -> bytes | None:
+        async with cache:
+            await cache.set("later", b"v")
+            return await cache.get("cart:a")
+
+    async with LocalCluster(namespaces=NAMESPACES, data_dir=tmp_path) as cluster:
+        node, cache = Coordinator(cluster), Client(cluster.addresses, timeout=30, routing="proxy")
+        await asyncio.to_thread(asyncio.run, fail(cache))
+        node.error = None
+        assert await asyncio.to_thread(asyncio.run, go_on(cache)) is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 from inspect import getmembers, iscoroutinefunction
+from pathlib import Path
 
 import pytest
 from opentelemetry import metrics, trace
@@ -13,6 +14,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from cacheservice.client import Client, JsonCodec, NearCache
 from cacheservice.errors import InvalidArgument, NotACounter, Unavailable
 from cacheservice.otel import DURATION_BOUNDARIES, Tally, error_type, server
+from cacheservice.testing import LocalCluster
 from tests.unit.client.application import (
     DEADLINE_SECONDS,
     Application,
@@ -23,6 +25,7 @@ from tests.unit.client.application import (
     identity,
     parent,
 )
+from tests.unit.client.test_failed_invalidations import NAMESPACES, Coordinator
 from tests.waiting import until
 
 
@@ -315,3 +318,19 @@ def test_a_tally_counts_by_labels() -> None:
     tally.of((("a", 2),)).add(1)
     observed = tally.observe(metrics.CallbackOptions())
     assert [(point.value, point.attributes) for point in observed] == [(3, {"a": 1}), (1, {"a": 2})]
+
+
+async def test_repeats_of_invalidations_are_counted(application: Application, tmp_path: Path) -> None:
+    application.set_up()
+    name = "cacheservice.client.invalidation.repeats"
+    async with (
+        LocalCluster(namespaces=NAMESPACES, data_dir=tmp_path) as cluster,
+        Client(cluster.addresses, timeout=30) as cache,
+    ):
+        node = Coordinator(cluster)
+        with pytest.raises(Unavailable) as raised:
+            await cache.invalidate_tag("t")
+        await until(lambda: bool(application.points(name)))
+        node.error = None
+        await cache.set("later", b"v")
+    assert application.counts(name, "error.type").keys() == {(error_type(raised.value),), (None,)}
