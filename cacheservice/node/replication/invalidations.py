@@ -39,6 +39,8 @@ from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, plain
 
 MAX_COORDINATED = 2_000
 """A node begins no invalidation while it coordinates this many tags and prefixes."""
+MAX_SYNC_MS = 10_000
+"""Limits the wait for the disk after a peer has sent fences. Normally, that peer times out first."""
 CONCURRENT_SWEEPS = 32
 """Sweeps that one request runs at a time. Each takes turns of the event loop, which are slow under load."""
 
@@ -336,7 +338,7 @@ class Invalidations:
             elif together[0].version > self._shard.latest_version:
                 raise NotReady("this node's clock is too far behind to apply the invalidation")
             # A known fence may still be on its way to the disk.
-            durable = self._wait_durable(together, self._forward_timeout_ms) or durable
+            durable = self._wait_durable(together, MAX_SYNC_MS) or durable
             has_known |= new != together
             if len(sweeps) == CONCURRENT_SWEEPS:
                 removed += await sweeps.pop(0)

@@ -107,7 +107,7 @@ async def test_a_restore_ignores_a_fence_from_the_future_only_if_asked(tmp_path:
         await node.set("first")
         clock.jump_wall(2 * MAX_FOLLOWED_MS)
         version = node.node.shard.next_version()
-        await node.node.invalidations.apply([Fence(FenceKind.PREFIX, "first", version)])
+        node.node.invalidations.record(Fence(FenceKind.PREFIX, "first", version))
         clock.jump_wall(-2 * MAX_FOLLOWED_MS)
     with pytest.raises(UnusableFiles, match="an invalidation"):
         async with life(tmp_path, clock=clock):
