@@ -292,6 +292,8 @@ class SnapshotTime:
 
     wall_ms: int
     now_ms: int
+    shift: int | None = None
+    """The result of `shift_to`, if a `DiskClock` has measured it."""
     strict_shift: int | None = None
     """Replaces `shift_to` for strict entries, which a wrong wall clock must not expire."""
 
@@ -302,9 +304,11 @@ class SnapshotTime:
     def shift_to(self, clock: Clock) -> int:
         """Returns the offset in milliseconds that converts the file's timestamps to `clock.now_ms` readings.
 
-        The downtime is measured on the wall clock, and counts as zero if that clock went backwards.
+        Without `shift`, the file's age is measured on the wall clock, and is zero if that went backwards.
         """
-        shift = clock.now_ms() - self.now_ms - max(0, clock.wall_ms() - self.wall_ms)
+        shift = self.shift
+        if shift is None:
+            shift = clock.now_ms() - self.now_ms - max(0, clock.wall_ms() - self.wall_ms)
         return shift if abs(shift) > ROUNDING_MS else 0
 
 

@@ -24,10 +24,10 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_hexdigest
 
-from cacheservice.clock import uptime
 from cacheservice.files import create_private, stamp_of, sync_folder
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
+from cacheservice.persistence.disk_clock import DiskClock, Reading
 from cacheservice.persistence.format import (
     FIRST_LINE,
     READABLE_FIRST_LINES,
@@ -562,6 +562,8 @@ class DataFolder:
         self._unfinished: Path | None = None
         self.inventory = Inventory(path, cluster_id, node_id, memory_layout, skips_unusable=skips_unusable)
         self.manifest = ManifestFile(path, cluster_id, node_id)
+        self.clock: DiskClock | None = None
+        """Dates new files. The restore sets it."""
         self.intents_path = path / INTENTS
         self.is_new = not (self.manifest.content.vote or self.manifest.content.files)
         """Whether the node has not used this folder before, so that an operator has put any files there."""
@@ -609,6 +611,13 @@ class DataFolder:
             with suppress(OSError):  # The next update includes it.
                 self.manifest.update(durable=durable)
 
+    def save_time(self, now: SnapshotTime) -> None:
+        """Records the folder's clock in the manifest. Raises OSError."""
+        self.manifest.update(clock=self._reading(now))
+
+    def _reading(self, time: SnapshotTime) -> Reading | None:
+        return None if self.clock is None else self.clock.at(time)
+
     def begin(self, taken: SnapshotTime) -> SnapshotWriter:
         """Creates the file of a new snapshot. Raises OSError."""
         self._checked_size = 0
@@ -622,15 +631,13 @@ class DataFolder:
         if shutil.disk_usage(self._path).free < JOURNAL_RESERVE_BYTES:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         name = self._next_name(taken) if snapshot is None else snapshot.path.stem
-        boot_id, uptime_ms = uptime()
         header = JournalHeader(
             cluster_id=self._cluster_id,
             node_id=self._node_id,
             wall_ms=taken.wall_ms,
             now_ms=taken.now_ms,
             starts_over=False,
-            boot_id=boot_id,
-            uptime_ms=uptime_ms,
+            clock=self._reading(taken),
         )
         path = self._path / f"{name}{JOURNAL}"
         with self.inventory.creating(path, taken):
@@ -721,7 +728,9 @@ class DataFolder:
         version: int = 0,
     ) -> tuple[Path, Footer]:
         """Finishes a snapshot, gives it its final name, and rotates out old files. Raises OSError."""
-        footer = writer.finish(self._cluster_id, self._node_id, taken, hours, dictionaries, version)
+        footer = writer.finish(
+            self._cluster_id, self._node_id, taken, hours, dictionaries, version, self._reading(taken)
+        )
         path = writer.path.with_suffix(SNAPSHOT)
         with self.inventory.creating(path, taken, _round_mtime(writer.path)):
             _rename(writer.path, path)

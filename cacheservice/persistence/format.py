@@ -34,6 +34,7 @@ from cacheservice.persistence.blocks import (
     SnapshotBlock,
     SnapshotTime,
 )
+from cacheservice.persistence.disk_clock import FileTime, Reading
 from cacheservice.persistence.threads import batch_scheduling, yield_cpu
 from cacheservice.store import Dictionary
 
@@ -114,6 +115,8 @@ class Footer(BaseModel):
     """The file's original name without suffix, or "". Only earlier versions read it."""
     version: NonNegativeInt = 0
     """The node's hybrid logical clock before it read the entries; 0 if unknown."""
+    clock: Reading | None = None
+    """Start time of the snapshot on the folder's clock; None in files of earlier builds."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -163,6 +166,7 @@ class SnapshotWriter:
         hours: Iterable[HourOfReads] = (),
         dictionaries: Iterable[Dictionary] = (),
         version: int = 0,
+        clock: Reading | None = None,
     ) -> Footer:
         """Writes the footer, syncs the file to disk, and closes it."""
         blocks = tuple(block for _, block in sorted(self._blocks, key=lambda item: item[0]))
@@ -182,6 +186,7 @@ class SnapshotWriter:
             ),
             name=self.path.stem,
             version=version,
+            clock=clock,
         )
         text = record.model_dump_json().encode()
         self._write(text + _TRAILER.pack(len(text), xxh3_64_intdigest(text), _TRAILER_MARK))
@@ -260,6 +265,10 @@ class SnapshotReader:
 
     def close(self) -> None:
         self._file.close()
+
+    def time(self) -> FileTime:
+        footer = self.footer
+        return FileTime(footer.taken, footer.clock or Reading(footer.wall_ms, footer.wall_ms))
 
     def verify(self) -> None:
         """Verifies the checksum of every block. Raises InvalidFile on a mismatch."""
@@ -369,7 +378,9 @@ class JournalHeader(BaseModel):
     """Creation time of the journal file on the monotonic clock that the entries' timestamps use."""
     boot_id: str = ""
     uptime_ms: NonNegativeInt = 0
-    """The result of `uptime` when the file was created."""
+    """The result of `uptime` when the file was created, which earlier builds wrote instead of `clock`."""
+    clock: Reading | None = None
+    """Creation time of the journal file on the folder's clock."""
     starts_over: bool
     """Whether the node started without restoring its earlier files, which voids their journaled entries."""
 
@@ -452,11 +463,12 @@ class JournalReader:
         self._last_clock = b""
         self.header = self._read_header()
 
-    def duration_ms(self) -> int:
-        """Returns the time from the journal's creation to its last clock reading. Call `damage` first."""
-        if not self._last_clock:
-            return 0
-        return int(ZstdDecompressor().decompress(self._last_clock)) - self.header.now_ms
+    def time(self) -> FileTime:
+        """Returns the journal's creation time and, once `damage` has scanned it, its duration."""
+        header = self.header
+        reading = header.clock or Reading(header.wall_ms, header.wall_ms, header.boot_id, header.uptime_ms)
+        last = int(ZstdDecompressor().decompress(self._last_clock)) if self._last_clock else header.now_ms
+        return FileTime(header.taken, reading, last - header.now_ms)
 
     def damage(self) -> str:
         """Scans the journal, and describes any corruption before its last valid record; "" if there is none.

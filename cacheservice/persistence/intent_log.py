@@ -20,7 +20,6 @@ from typing import Final
 
 from cacheservice.clock import uptime
 from cacheservice.files import sync_folder
-from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.intents import UnsavedChanges, WriteIntents
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
@@ -37,6 +36,7 @@ from cacheservice.persistence.blocks import (
 )
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, number_of
+from cacheservice.persistence.manifest import modes_of
 from cacheservice.persistence.threads import in_thread
 
 _log = logging.getLogger(__name__)
@@ -95,7 +95,9 @@ class OutdatedEntries:
     ) -> None:
         """Reads the log, and changes no file. Blocks, and raises UnusableFiles."""
         self._namespaces = namespaces
-        self._was_durable = folder.manifest.content.durable or {"": True}
+        self.written_under = folder.manifest.content.written_under(namespaces)
+        self.has_other_modes = modes_of(self.written_under) != modes_of(namespaces)
+        """Whether `journal` or `consistency` has changed for any key since the node last served."""
         self._journaled: set[str] = set()
         """The keys that were left out because their last change had not reached the journal."""
         found, number = _read(folder), 0 if snapshot is None else number_of(snapshot)
@@ -158,15 +160,14 @@ class OutdatedEntries:
         """Judges an entry that had no journal when it was saved. It may have got one since."""
         if self.content.snapshot.current.may_have(key):
             return True
-        return bool(self._namespaces.of(key).journal) and self._is_journal_outdated(key)
+        return bool(self.written_under.of(key).journal) and self._is_journal_outdated(key)
 
     def _is_journal_outdated(self, key: str) -> bool:
-        mode = self._namespaces.of(key).journal
-        was_durable = self._was_durable.get(namespace_of(key), self._was_durable[""])
-        if not (mode is JournalMode.WRITE and was_durable) and self.content.journal.current.may_have(key):
+        mode = min(self._namespaces.of(key).journal, self.written_under.of(key).journal)
+        if mode is not JournalMode.WRITE and self.content.journal.current.may_have(key):
             self._journaled.add(key)
             return True
-        return not mode and self.content.snapshot.current.may_have(key)  # It has no journal any more.
+        return not mode and self.content.snapshot.current.may_have(key)
 
     def record_in(self, journal: Journal, intents: WriteIntents | None) -> None:
         """Journals the changes that the last process could not, because the next flush ends their intents."""
@@ -264,10 +265,14 @@ class IntentLog:
     def _compared(self) -> None:
         """Gives up files with entries that are not in memory: these may have missed writes unnoticed."""
         evicted, before = self._evicted(), self._evicted_at_snapshot
-        if evicted[0] != before[0]:
+        self.give_up(snapshot=evicted[0] != before[0], journal=evicted[1] != before[1])
+
+    def give_up(self, *, snapshot: bool, journal: bool) -> None:
+        """Counts all entries without a journal, or with "second", as changed until the next snapshot."""
+        if snapshot:
             for changes in self._content.snapshot.recording:
                 changes.add_all()
-        if evicted[1] != before[1]:
+        if journal:
             self.mark_gap()
             for changes in self._content.journal.recording:
                 changes.add_all()
@@ -282,11 +287,15 @@ class IntentLog:
             self._unrestored_at_start + sum(store.parts[name].stats.evictions for name in journaled),
         )
 
-    async def close(self) -> None:
-        """Makes the log valid for any boot, if the disk works. No change may be acknowledged afterwards."""
+    async def close(self, save_time: Callable[[], None]) -> None:
+        """Makes the log valid for any boot, if the disk works. No change may be acknowledged afterwards.
+
+        `save_time` must succeed first: after a reboot, nothing else tells which entries had expired.
+        """
         self._shard.intents = None
         with suppress(OSError):
             async with asyncio.timeout(CLOSE_SECONDS):
+                await asyncio.to_thread(save_time)
                 await asyncio.to_thread(self._sync)
                 self._content.data[_BOOT] = _CLOSED
                 await asyncio.to_thread(self._sync)

@@ -25,6 +25,8 @@ FLUSH_SECONDS = 0.5
 STUCK_SECONDS = 5.0
 """Time after which a hanging disk write counts as failed."""
 RETRY_SECONDS = 1.0
+CLOCK_STEP_MS = 1_000
+"""Step of the wall clock that starts a new file. After a power cut, its header dates the outage."""
 
 
 @dataclass(slots=True)
@@ -75,6 +77,8 @@ class JournalFlusher:
         self._flushing = asyncio.Lock()
         self._committing: asyncio.Task[None] | None = None
         self._retry_at = 0.0
+        self._wall_offset_ms = 0
+        """Lead of the wall clock over the monotonic one when the current file was begun."""
         self._number = 0
         """Number of the latest journal file. Files are replayed in the order of their numbers."""
         self._listed: JournalWriter | None = None
@@ -132,7 +136,7 @@ class JournalFlusher:
         is_due = self._journal.failure and asyncio.get_running_loop().time() >= self._retry_at
         if self._journal.failure and not is_due:
             self._drop(records)
-        elif not records.size and not is_due:
+        elif not (records.size or records.needs_time or is_due):
             records.settle()
         else:
             committing = self._committing = asyncio.create_task(self._commit(records))
@@ -166,7 +170,8 @@ class JournalFlusher:
         return await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))
 
     async def _append(self, records: PendingRecords) -> None:
-        if self._writer is not None:
+        step_ms = self._clock.wall_ms() - self._clock.now_ms() - self._wall_offset_ms
+        if self._writer is not None and abs(step_ms) < CLOCK_STEP_MS:
             try:
                 await self._write(self._writer, records)
             except VolumeFull:
@@ -186,7 +191,7 @@ class JournalFlusher:
     async def _write(self, writer: JournalWriter, records: PendingRecords) -> None:
         before = writer.size
         needed = self._held_bytes() + records.size
-        now_ms = self._clock.now_ms() if records.size and self._journal.has_strict else 0
+        now_ms = self._clock.now_ms() if records.size or records.needs_time else 0
 
         def append() -> None:
             self._folder.reserve_space(needed)
@@ -208,6 +213,7 @@ class JournalFlusher:
             # Runs entirely in the thread, so that cancelling the snapshot cannot interrupt the switch.
             begun = self._folder.begin_journal(taken, snapshot)
             before, self._writer, self._number = self._writer, begun, number_of(begun.path)
+            self._wall_offset_ms = taken.wall_ms - taken.now_ms
             if before is not None:
                 before.end()
 

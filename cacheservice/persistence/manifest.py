@@ -13,6 +13,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from xxhash import xxh3_64_hexdigest
 
 from cacheservice.files import sync_folder
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.persistence.disk_clock import Reading
 from cacheservice.persistence.format import InvalidFile, write_all
 
 MANIFEST_FILES: Final = ("manifest.1", "manifest.2")
@@ -42,6 +44,27 @@ class Manifest(BaseModel):
     """With `is_final`: whether the other regions had acknowledged all changes that the node knew."""
     durable: dict[str, bool] = {}
     """Whether writes wait for the journal, by namespace; "" stands for all other keys."""
+    modes: dict[str, tuple[JournalMode, bool]] = {}
+    """The `modes_of` the last process that served. `durable` also counts one that failed to start."""
+    clock: Reading | None = None
+    """The folder's clock at the last start or orderly stop."""
+
+    def written_under(self, current: Namespaces) -> Namespaces:
+        """Returns the `journal` and `is_strict` with which the files were written; `current` if unknown."""
+        modes = self.modes or modes_of(current)
+        for name, is_durable in () if self.modes else self.durable.items():  # Of an earlier build.
+            policy = current.of(f"{name}:")
+            journal = JournalMode.WRITE if is_durable else min(policy.journal, JournalMode.SECOND)
+            modes[name] = journal, policy.is_strict
+        by_name = {name: NamespacePolicy(journal=mode[0], is_strict=mode[1]) for name, mode in modes.items()}
+        return Namespaces(by_name.pop(""), by_name)
+
+
+def modes_of(namespaces: Namespaces) -> dict[str, tuple[JournalMode, bool]]:
+    """Returns `journal` and `is_strict` of the default, under "", and of the namespaces that differ."""
+    policies = {"": namespaces.default, **namespaces.by_name}
+    modes = {name: (policy.journal, policy.is_strict) for name, policy in policies.items()}
+    return {name: mode for name, mode in modes.items() if not name or mode != modes[""]}
 
 
 class ManifestFile:

@@ -29,7 +29,7 @@ from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
-from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.namespaces import Guarantee, Namespaces
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
@@ -195,6 +195,7 @@ async def restore(
     timeout_ms: float,
     journal: AsyncIterable[JournalBlock] | None = None,
     left_out: SkippedEntries | None = None,
+    written_under: Namespaces | None = None,
 ) -> BackgroundRestore | None:
     """Loads snapshot blocks into a node that is not in the ring yet, then replays the journal.
 
@@ -202,8 +203,10 @@ async def restore(
     never stored. Journaled and recent entries are always loaded; older entries get `timeout_ms`. If some
     remain, returns a BackgroundRestore for them, which the caller must run or stop.
 
-    Rejected entries are counted in `left_out`.
+    Rejected entries are counted in `left_out`. Entries age as strict ones if they were `written_under` that
+    setting; by default, the node's own settings count.
     """
+    namespaces = written_under or node.shard.namespaces
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
     unread, left_out = None, left_out or SkippedEntries()
@@ -214,8 +217,8 @@ async def restore(
         part.limit = sys.maxsize
     node.begin_restoring()
     try:
-        first = await _store(node, clock, taken, following, timeout_ms, left_out)
-        has_replayed = journal is not None and await _replay(node, clock, journal, left_out)
+        first = await _store(node, clock, taken, following, timeout_ms, left_out, namespaces)
+        has_replayed = journal is not None and await _replay(node, clock, journal, left_out, namespaces)
         left_out.add(NO_ROOM, _evictions(node) - evictions)
         if first is not None:
             unread = RemainingBlocks(first, following, shift, has_replayed)
@@ -235,6 +238,7 @@ async def _store(
     blocks: AsyncIterator[SnapshotBlock],
     timeout_ms: float,
     left_out: SkippedEntries,
+    namespaces: Namespaces,
 ) -> SnapshotBlock | None:
     """Loads snapshot blocks into the node. Returns the first unloaded block if `timeout_ms` runs out."""
     ends_at, shift = inf, taken.shift_to(clock)
@@ -251,7 +255,7 @@ async def _store(
                     else:
                         left_out.has_future_fence = True
             else:
-                changes = restored_changes(block.kind, rows, shift, taken.strict_shift, node.shard.namespaces)
+                changes = restored_changes(block.kind, rows, shift, taken.strict_shift, namespaces)
                 changes = without_expired(changes, clock.now_ms())
                 left_out.add_refused(node.shard, changes, node.replica.restore(changes))
                 left_out.read += len(rows) if block.kind == ENTRIES else 0
@@ -263,6 +267,7 @@ async def _replay(
     clock: Clock,
     journal: AsyncIterable[JournalBlock],
     left_out: SkippedEntries,
+    namespaces: Namespaces,
 ) -> bool:
     """Replays the journal's writes and deletions. Returns False if there are none.
 
@@ -275,7 +280,7 @@ async def _replay(
         has_any = True
         async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
             changes = restored_changes(
-                block.kind, rows, taken.shift_to(clock), taken.strict_shift, node.shard.namespaces
+                block.kind, rows, taken.shift_to(clock), taken.strict_shift, namespaces
             )
             if block.kind in (DROPPED, REPLACED):
                 for change in changes:

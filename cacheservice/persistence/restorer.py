@@ -12,7 +12,7 @@ from math import inf
 from pathlib import Path
 from typing import TypeVar
 
-from cacheservice.clock import Clock, uptime
+from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE
 from cacheservice.node.node import Node
@@ -31,7 +31,15 @@ from cacheservice.persistence.blocks import (
     SnapshotTime,
 )
 from cacheservice.persistence.config import PersistenceConfig
-from cacheservice.persistence.files import DataFolder, UnusableFiles, format_list, reason_of, startup_error
+from cacheservice.persistence.disk_clock import DiskClock, Uptime
+from cacheservice.persistence.files import (
+    JOURNAL,
+    DataFolder,
+    UnusableFiles,
+    format_list,
+    reason_of,
+    startup_error,
+)
 from cacheservice.persistence.format import InvalidFile, JournalReader, SnapshotReader
 from cacheservice.persistence.intent_log import IntentLog, OutdatedEntries
 from cacheservice.persistence.recovery import (
@@ -59,7 +67,7 @@ class RecoveryFiles:
     def __init__(self, folder: DataFolder) -> None:
         """Opens the folder's latest snapshot and its journals. Raises UnusableFiles."""
         self._folder = folder
-        self._strict_shifts: dict[Path, int] = {}
+        self._times: dict[Path, SnapshotTime] = {}
         self.snapshot = folder.latest()
         try:
             self.journals = folder.journals(self.snapshot)
@@ -91,8 +99,12 @@ class RecoveryFiles:
 
     @property
     def has_other_layout(self) -> bool:
-        """Whether the memory settings have changed since the newest file was written."""
-        return self._folder.inventory.has_other_layout(self.paths[-1])
+        """Whether the memory settings have changed since the newest file was written, or are unknown."""
+        inventory, newest = self._folder.inventory, self.paths[-1]
+        is_backup = self.snapshot is not None and self._folder.is_from_elsewhere(self.snapshot.path)
+        return inventory.has_other_layout(newest) or (
+            is_backup and newest not in inventory.removable(JOURNAL)
+        )
 
     def __str__(self) -> str:
         return format_list(self.paths)
@@ -124,27 +136,16 @@ class RecoveryFiles:
                 inventory.verified(file.path)
         return True
 
-    def measure_ages(self, clock: Clock) -> None:
-        """Finds each file's `strict_shift`, from the time that has certainly passed. Call `verify` first.
-
-        That is the time which the journals cover, or the uptime since if the machine was not rebooted.
-        """
-        boot_id, uptime_ms = uptime()
-        now, age = clock.now_ms(), 0
-        for journal in reversed(self.journals):
-            header = journal.header
-            age += journal.duration_ms()
-            if boot_id and header.boot_id == boot_id:
-                # Clones of a virtual machine share their boot id, so the wall clock must agree.
-                age = max(age, min(uptime_ms - header.uptime_ms, clock.wall_ms() - header.wall_ms))
-            self._strict_shifts[journal.path] = now - age - header.now_ms
-        if self.snapshot is not None:
-            self._strict_shifts[self.snapshot.path] = now - age - self.snapshot.footer.now_ms
+    def start_clock(self, clock: Clock, uptime: Uptime) -> DiskClock:
+        """Continues the folder's clock from these files. If they are to be restored, call `verify` first."""
+        times = [file.time() for file in (self.snapshot, *self.journals) if file is not None]
+        started = self._folder.clock = DiskClock(clock, uptime, times, self._folder.manifest.content.clock)
+        self._times = dict(zip(self.paths, started.file_times, strict=True))
+        return started
 
     def time_of(self, file: SnapshotReader | JournalReader) -> SnapshotTime:
-        """Returns the start time of a file, with the result of `measure_ages`."""
-        start = file.header if isinstance(file, JournalReader) else file.footer
-        return SnapshotTime(start.wall_ms, start.now_ms, self._strict_shifts.get(file.path))
+        """Returns the start time of a file, with the shifts that `start_clock` has found."""
+        return self._times.get(file.path) or file.time().taken
 
     def keep_if_partly_restored(self, skipped: Collection[str], *, has_unread: bool) -> None:
         """Protects the files from deletion if a corrected clock or memory setting might restore more entries.
@@ -212,10 +213,13 @@ class _FileSkipped(Exception):
 class Restorer:
     """Restores the latest snapshot and its journals, partly before serving and partly in the background."""
 
-    def __init__(self, folder: DataFolder | None, clock: Clock, config: PersistenceConfig) -> None:
+    def __init__(
+        self, folder: DataFolder | None, clock: Clock, config: PersistenceConfig, uptime: Uptime
+    ) -> None:
         """Opens the latest files in `folder`, which is None if persistence is off. Raises OSError."""
         self.stats = RestoreStats(left_out=SkippedEntries(config.max_value_bytes))
         self._clock = clock
+        self._uptime = uptime
         self._timeout_ms = config.restore_timeout_seconds * 1_000
         self._wait_seconds = config.restore_wait_seconds
         self._folder = folder
@@ -244,6 +248,11 @@ class Restorer:
     def has_not_served(self) -> bool:
         """Whether a background restore is pending because the node has not entered the ring yet."""
         return self._background is not None and not self._background.has_begun
+
+    @property
+    def has_other_modes(self) -> bool:
+        """See `OutdatedEntries.has_other_modes`. Valid between `restore` and `journal_outdated`."""
+        return self._outdated is not None and self._outdated.has_other_modes
 
     @property
     def is_reading(self) -> bool:
@@ -281,6 +290,8 @@ class Restorer:
                 raise
             except (InvalidFile, OSError) as error:
                 raise startup_error({str(found): reason_of(error)}) from None
+        if folder.clock is None:
+            found.start_clock(self._clock, self._uptime)
         manifest = folder.manifest.content
         restored = FINAL if manifest.is_final else manifest.version or self.snapshot_ms
         has_gap = await self._check_gap(node, folder)
@@ -296,7 +307,17 @@ class Restorer:
         if manifest.is_final:  # The first vote clears it too, but writes do not wait for a slow disk.
             with suppress(OSError):
                 await in_thread(folder.manifest.update, is_final=False)
+        await self._save_time(folder)
         return is_restored
+
+    async def _save_time(self, folder: DataFolder) -> None:
+        """Keeps the entries that this restore found expired from returning, as a journal's header does."""
+        try:
+            await in_thread(folder.save_time, SnapshotTime.of(self._clock))
+        except OSError as error:
+            _log.error("cannot save the time, so the present snapshot will not survive a crash: %s", error)
+            if self.intent_log is not None:
+                self.intent_log.give_up(snapshot=True, journal=True)
 
     async def _open_intent_log(self, shard: Shard, path: Path) -> None:
         if self._outdated is not None:
@@ -318,7 +339,7 @@ class Restorer:
             outdated.record_in(shard.journal, shard.intents)
             for key in self._evicted:
                 if not shard.knows(key):
-                    shard.journal.evicted(key)
+                    shard.journal.missed(key)
         self._evicted.clear()
 
     async def end(self, seconds: float) -> None:
@@ -383,7 +404,9 @@ class Restorer:
             raise _FileSkipped
         if has_journal and self._folder is not None and await self._check_gap(node, self._folder):
             timeout_ms = inf  # A namespace may have become durable since the snapshot.
-        found.measure_ages(self._clock)
+        if outdated.has_other_modes:
+            timeout_ms = inf  # A new snapshot must replace the files before the node serves.
+        node.agreement.uncertain_ms = found.start_clock(self._clock, self._uptime).uncertain_ms
         taken, entries, size = latest, 0, 0
         if found.snapshot is not None:
             taken, entries = found.time_of(found.snapshot), found.snapshot.footer.entries
@@ -398,7 +421,9 @@ class Restorer:
         blocks = await files.enter_async_context(aclosing(regrouped(written, entries, store_bytes)))
         journaled = ((time, outdated.filter(block)) for time, block in found.changes())
         changes = await files.enter_async_context(aclosing(_read(journaled)))
-        background = await restore(node, self._clock, taken, blocks, timeout_ms, changes, left_out)
+        background = await restore(
+            node, self._clock, taken, blocks, timeout_ms, changes, left_out, outdated.written_under
+        )
         self._check_losses(node.shard, found)
         if len(node.shard.store) or background is not None:
             self._check_fences(found)

@@ -9,11 +9,12 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, compress
 from operator import not_
 from pathlib import Path
 
-from cacheservice.clock import LOGICAL_BITS, Clock
+from cacheservice.clock import LOGICAL_BITS, Clock, uptime
 from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
 from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import VoteStorage
@@ -37,9 +38,11 @@ from cacheservice.persistence.blocks import (
     tombstone_row,
 )
 from cacheservice.persistence.config import PersistenceConfig
+from cacheservice.persistence.disk_clock import Uptime
 from cacheservice.persistence.files import DataFolder, UnusableFiles, lock_folder, warn_of_other_folders
 from cacheservice.persistence.format import SnapshotWriter
 from cacheservice.persistence.journal import JournalFlusher, JournalStats
+from cacheservice.persistence.manifest import modes_of
 from cacheservice.persistence.restorer import Restorer, RestoreStats
 from cacheservice.persistence.threads import in_thread, yield_cpu
 from cacheservice.store import Dictionary, Store
@@ -107,7 +110,9 @@ class ClusterStop:
 class Snapshots:
     """A node's persistence: restores at startup, and writes snapshots and journals. Idle without data_dir."""
 
-    def __init__(self, config: PersistenceConfig, clock: Clock, workers: int = 0) -> None:
+    def __init__(
+        self, config: PersistenceConfig, clock: Clock, workers: int = 0, uptime: Uptime = uptime
+    ) -> None:
         """Locks and opens the node's folder. For a worker, `workers` is its parent's number of workers.
 
         Raises UnusableFiles if the folder or a file in it cannot be used, or another process uses it.
@@ -119,7 +124,7 @@ class Snapshots:
         self._workers = [f"{config.node_id.rpartition('-w')[0]}-w{number}" for number in range(workers)]
         self._folder: DataFolder | None = None
         self._lock: int | None = None
-        self.restorer = self._open(config)
+        self.restorer = self._open(config, uptime)
         self.stats = SnapshotStats(self.restorer.stats)
         self._update_latest()
         self._is_member = False
@@ -140,9 +145,9 @@ class Snapshots:
         """Writes the journal; None until the files are restored, or if no namespace has a journal."""
         self._has_journal = asyncio.Event()
 
-    def _open(self, config: PersistenceConfig) -> Restorer:
+    def _open(self, config: PersistenceConfig, uptime: Uptime) -> Restorer:
         if config.data_dir is None:
-            return Restorer(None, self._clock, config)
+            return Restorer(None, self._clock, config, uptime)
         path = config.data_dir / config.node_id
         try:
             self._lock = lock_folder(path)
@@ -155,7 +160,7 @@ class Snapshots:
                 memory_layout=config.memory_layout,
                 skips_unusable=config.skip_unusable_files,
             )
-            return Restorer(self._folder, self._clock, config)
+            return Restorer(self._folder, self._clock, config, uptime)
         except OSError as error:
             self._unlock()
             if isinstance(error, UnusableFiles):
@@ -185,7 +190,7 @@ class Snapshots:
         background restore continues from the open file.
         """
         namespaces = node.shard.namespaces
-        self._is_complete = await self.restorer.restore(node, members)
+        is_restored = await self.restorer.restore(node, members)
         self._update_latest()
         if self._folder is not None and self._data_dir is not None:
             in_use = {
@@ -196,6 +201,9 @@ class Snapshots:
             others = await in_thread(warn_of_other_folders, self._data_dir, in_use)
             self.stats.passed_over = others + len(self._folder.inventory.passed_over)
             self.stats.journal.size = await in_thread(self._folder.journal_size)
+        if self._folder is not None:
+            await self._adopt_modes(node, self._folder)
+        self._is_complete = is_restored
         if self._folder is not None and not self._seconds:
             try:
                 await in_thread(self._folder.clear)
@@ -219,6 +227,24 @@ class Snapshots:
             await self._journal.begin()
             self._has_journal.set()
 
+    async def _adopt_modes(self, node: Node, folder: DataFolder) -> None:
+        """Records `journal` and `consistency`. If they have changed, replaces the files by a snapshot first.
+
+        These settings decide where changes are recorded and how entries age, so no restore may span two.
+        """
+        modes, have_changed = modes_of(node.shard.namespaces), self.restorer.has_other_modes
+        try:
+            if have_changed:
+                await self._write(node, folder)
+            if modes != folder.manifest.content.modes:
+                await in_thread(folder.manifest.update, modes=modes)
+        except OSError as error:
+            if have_changed:
+                raise UnusableFiles(
+                    "cannot start, because journal or consistency has changed, and it cannot write a "
+                    f"snapshot: {error}. Correct the cause, or go back to the earlier settings"
+                ) from None
+
     async def run_journal(self) -> None:
         """Flushes the journal to disk once it has been started. Never returns."""
         await self._has_journal.wait()
@@ -241,8 +267,10 @@ class Snapshots:
             await self._journal.close()
         if self._after_handoff is not None:
             self._after_handoff.cancel()
-        if self.restorer.intent_log is not None and self._lock is not None:
-            await self.restorer.intent_log.close()
+        if self.restorer.intent_log is not None and self._folder is not None and self._lock is not None:
+            await self.restorer.intent_log.close(
+                partial(self._folder.save_time, SnapshotTime.of(self._clock))
+            )
         await asyncio.wait((asyncio.wrap_future(self._voting.submit(bool)),), timeout=CANCEL_SECONDS)
         self._unlock()
 
@@ -389,8 +417,9 @@ class Snapshots:
                 [writer] = begun
                 if self._journal is not None:
                     await self._journal.begin_next(writer)
-                    if node.agreement.has_journal_gap or self.stats.journal.is_failing:
-                        await in_thread(folder.mark_gap, taken)  # This snapshot does not close the gap.
+                has_gap = node.agreement.has_journal_gap or self.stats.journal.is_failing
+                if has_gap and node.shard.namespaces.strictest_journal():
+                    await in_thread(folder.mark_gap, taken)  # This snapshot does not close the gap.
                 version = node.shard.next_version()  # Above all in the journals that this snapshot replaces.
                 async with aclosing(capture(node.shard, self._clock, dictionaries, yield_cpu)) as blocks:
                     async for block in blocks:

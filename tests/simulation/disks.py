@@ -27,6 +27,7 @@ from cacheservice.persistence.blocks import (
     SnapshotTime,
     blocks_of,
 )
+from cacheservice.persistence.disk_clock import DiskClock, FileTime, Reading
 from cacheservice.persistence.recovery import (
     BackgroundRestore,
     Recovery,
@@ -51,13 +52,16 @@ class SavedSnapshot:
     blocks: list[tuple[tuple[int, int], str, int, bytes]]
     dictionaries: list[Dictionary]
     version: int
+    reading: Reading
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SavedJournal:
     """A journal as it is in a file: kinds and blocks of bytes, in the order in which they were written."""
 
     taken: SnapshotTime
+    reading: Reading
+    duration_ms: int = 0
     blocks: list[tuple[str, bytes]] = field(default_factory=list)
 
 
@@ -85,6 +89,9 @@ class Disks:
         self.journals: dict[str, list[SavedJournal]] = {}
         """Those that continue the snapshot."""
         self.votes: dict[str, VoteStorage] = {}
+        self._clocks: dict[str, DiskClock] = {}
+        self._started: dict[str, Reading] = {}
+        """As `Manifest.clock`. Every start counts as a reboot."""
         self._stops: dict[str, ClusterStop] = {}
         self._final: set[str] = set()
         self._gaps: dict[str, object] = {}
@@ -93,7 +100,7 @@ class Disks:
 
     def lose(self, node_id: str) -> None:
         """As a volume that is gone."""
-        for files in (self.snapshots, self.journals, self.votes, self._gaps):
+        for files in (self.snapshots, self.journals, self.votes, self._gaps, self._started):
             files.pop(node_id, None)
 
     def outdate(self, node_id: str, is_current: Callable[[str, int], bool]) -> None:
@@ -137,7 +144,7 @@ class Disks:
         """Keeps the node's files up to date, if it has any."""
         covered = 0
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_journal(node))
+            group.create_task(self._keep_journal(node, clock))
             while node.node_id in self.votes:
                 handoff = node.ownership.configuration.handoff
                 await asyncio.sleep(AFTER_HANDOFF_SECONDS / 2)
@@ -148,9 +155,9 @@ class Disks:
     async def write(self, node: Node, clock: Clock) -> None:
         stop = self._stops[node.node_id] = ClusterStop(node)
         taken, version = SnapshotTime.of(clock), node.shard.next_version()
-        journals = self.journals.get(node.node_id, [])
+        journals, reading = self.journals.get(node.node_id, []), self._clocks[node.node_id].at(taken)
         if node.shard.journal is not None:
-            journals.append(SavedJournal(taken))
+            journals.append(SavedJournal(taken, reading))
         begun, gap = len(journals), self._gaps.get(node.node_id)
         blocks = []
         dictionaries: dict[str, Dictionary] = {}
@@ -159,14 +166,16 @@ class Disks:
             await asyncio.sleep(BLOCK_SECONDS)
         if node.node_id in self.full:
             return
-        self.snapshots[node.node_id] = SavedSnapshot(taken, sorted(blocks), [*dictionaries.values()], version)
+        self.snapshots[node.node_id] = SavedSnapshot(
+            taken, sorted(blocks), [*dictionaries.values()], version, reading
+        )
         del journals[: max(0, begun - 1)]
         if self._gaps.get(node.node_id) is gap and not node.agreement.has_journal_gap:
             self._gaps.pop(node.node_id, None)
         if stop.observe(node.ownership.configuration):
             self._final.add(node.node_id)
 
-    async def _keep_journal(self, node: Node) -> None:
+    async def _keep_journal(self, node: Node, clock: Clock) -> None:
         """Puts on the disk what the node notes; what it has noted since is lost when it crashes."""
         journal = node.shard.journal
         while journal is not None:
@@ -182,20 +191,24 @@ class Disks:
             journal.is_gap_recorded = bool(journal.failure)
             if journal.failure:
                 self._gaps[node.node_id] = object()
-            else:
-                self.journals[node.node_id][-1].blocks.extend(blocks)
+            elif notes.size or notes.needs_time:
+                saved = self.journals[node.node_id][-1]
+                saved.blocks.extend(blocks)
+                saved.duration_ms = clock.now_ms() - saved.taken.now_ms
             notes.settle(journal.failure)
 
     async def restore(self, node: Node, clock: Clock, members: Callable[[], Collection[Member]]) -> str:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
-        node_id, taken = node.node_id, self._base_time(node.node_id)
+        node_id, disk_clock = node.node_id, self._start_clock(node.node_id, clock)
+        node.agreement.uncertain_ms = disk_clock.uncertain_ms
         self.late.pop(node_id, None)
         self._stops.pop(node_id, None)
         if node_id not in self.votes:
             return "starts without a disk"
         recovery = Recovery(node, clock, members)
         await recovery.poll()
-        if taken is not None:
+        if disk_clock.file_times:
+            taken = disk_clock.file_times[0]
             for dictionary in self.snapshots[node_id].dictionaries if node_id in self.snapshots else ():
                 node.shard.compression.adopt(dictionary)
             blocks = self._blocks(node_id, is_superseded=recovery.stage is Stage.RUNNING)
@@ -211,10 +224,21 @@ class Disks:
             wait_ms=WAIT_SECONDS * 1_000,
         )
         self._final.discard(node_id)
+        now = SnapshotTime.of(clock)
+        self._started[node_id] = disk_clock.at(now)
         if node.shard.namespaces.strictest_journal():
             node.shard.begin_journal()
-            self.journals.setdefault(node_id, []).append(SavedJournal(SnapshotTime.of(clock)))
+            self.journals.setdefault(node_id, []).append(SavedJournal(now, disk_clock.at(now)))
         return f"restores {len(node.shard.store)} entries ({recovery.stage.name})"
+
+    def _start_clock(self, node_id: str, clock: Clock) -> DiskClock:
+        files = [
+            FileTime(each.taken, each.reading, each.duration_ms) for each in self.journals.get(node_id, ())
+        ]
+        if snapshot := self.snapshots.get(node_id):
+            files.insert(0, FileTime(snapshot.taken, snapshot.reading))
+        self._clocks[node_id] = DiskClock(clock, lambda: ("", 0), files, self._started.get(node_id))
+        return self._clocks[node_id]
 
     async def _blocks(self, node_id: str, *, is_superseded: bool) -> AsyncIterator[SnapshotBlock]:
         for journal in self.journals.get(node_id, ()):
@@ -230,6 +254,7 @@ class Disks:
                 yield SnapshotBlock(kind, warmth, unpack_rows(rows))
 
     async def _changes(self, node_id: str) -> AsyncIterator[JournalBlock]:
-        for journal in self.journals.get(node_id, ()):
+        times = self._clocks[node_id].file_times[node_id in self.snapshots :]
+        for taken, journal in zip(times, self.journals.get(node_id, ()), strict=True):
             for kind, rows in journal.blocks:
-                yield journal.taken, SnapshotBlock(kind, JOURNALED, unpack_rows(rows))
+                yield taken, SnapshotBlock(kind, JOURNALED, unpack_rows(rows))

@@ -23,6 +23,7 @@ KEYS_OF_A_CLIENT = 6
 PAUSE_SECONDS = 0.05
 """Between two operations of a client, on average: at any moment, some are in progress."""
 POWER_CUTS = 4
+HOUR_MS = 3_600_000
 SKEW_MS = 500
 """How far each node's clock may be off."""
 
@@ -370,17 +371,18 @@ def test_journaled_keys_are_served_again_after_disks_were_too_slow_to_store_vote
 
 
 @pytest.mark.parametrize("away_seconds", [2, 20], ids=["hint", "handoff"])
-def test_an_evicted_entry_does_not_return_from_the_disk_of_a_node_that_missed_its_successor(
-    away_seconds: float,
+@pytest.mark.parametrize("expires", [False, True], ids=["evicted", "expired"])
+def test_an_entry_does_not_return_from_the_disk_of_a_node_that_missed_its_successor(
+    away_seconds: float, expires: bool
 ) -> None:
     async def scenario() -> object:
         world = World(0, 3, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
         try:
             await world.until_whole(30)
             primary, replica = (world.nodes[name] for name in world.nodes["n1"].ring.owners("cart", 2))
-            await primary.serve(Set("cart", b"old"), TIMEOUT_MS)
+            await primary.serve(Set("cart", b"old", ttl_ms=1_900 if expires else 0), TIMEOUT_MS)
             store = primary.node.shard.store.parts[""]
-            store.limit = 0
+            store.limit = store.max_bytes if expires else 0
             store.maintain(primary.clock.now_ms())
             store.limit = store.max_bytes
             stall = asyncio.create_task(world.stand_still(primary, away_seconds))
@@ -394,11 +396,39 @@ def test_an_evicted_entry_does_not_return_from_the_disk_of_a_node_that_missed_it
             for name in names:
                 world.crash(name)
             world.disks.lose(replica.node_id)
+            world.clock_steps_ms[primary.node_id], crashed = -HOUR_MS, len(world.trace)
             for name in names:
                 world.start(name)
             await world.until_whole(60)
+            assert any(f"{primary.node_id} restores 0 entries" in line for line in world.trace[crashed:])
             return await read(world.nodes["n1"], ["cart"])
         finally:
             world.stop()
 
     assert run(scenario()) == [None]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrong", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("crashes_alone", [False, True])
+def test_a_node_that_reboots_with_its_clock_ahead_costs_no_entry(wrong: str, crashes_alone: bool) -> None:
+    keys = [f"session{number}" for number in range(20)]
+
+    async def scenario() -> object:
+        world = World(0, 3, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
+        try:
+            await world.until_whole(30)
+            for key in keys:
+                await world.nodes["n1"].serve(Set(key, b"kept", ttl_ms=HOUR_MS), TIMEOUT_MS)
+            world.clock_steps_ms[wrong] = 24 * HOUR_MS
+            names = [wrong] if crashes_alone else list(world.nodes)
+            for name in names:
+                world.crash(name)
+            for name in names:
+                world.start(name)
+            await world.until_whole(60)
+            return await read(world.nodes["n1"], keys)
+        finally:
+            world.stop()
+
+    assert run(scenario()) == [b"kept"] * len(keys)

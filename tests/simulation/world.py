@@ -430,6 +430,8 @@ class World:
         self.has_evicted = False
         """Whether a node was seen to have had too little memory."""
         self._max_skew_ms = max_skew_ms
+        self.clock_steps_ms: dict[str, int] = {}
+        """By node: how far its wall clock is set ahead, or back, from its next start on."""
         self._zones = zones
         self._workers = workers
         self._addresses = 0
@@ -454,7 +456,9 @@ class World:
         self._addresses += 1
         address = self.addresses()[-1]
         seeds = tuple(node.address for node in self.nodes.values())
-        skew_ms = self.rng.randint(-self._max_skew_ms, self._max_skew_ms)
+        skew_ms = self.rng.randint(-self._max_skew_ms, self._max_skew_ms) + self.clock_steps_ms.get(
+            node_id, 0
+        )
         place = -(-int(node_id.removeprefix("n")) // self._workers)
         zone = f"z{place % self._zones}" if self._zones > 1 else ""
         host = f"h{place}" if self._workers > 1 else ""

@@ -111,9 +111,10 @@ class Agreement:
         self.terms = 0
         """Number of configurations that this process has adopted."""
         self.restored = 0
-        """See `Status.restored`. Recovery sets it and the next two before the node enters the ring."""
+        """See `Status.restored`. Recovery sets it and the next three before the node enters the ring."""
         self.has_journal_gap = False
         self.trusts_snapshot = False
+        self.uncertain_ms = 0
         self._node_id = peers.node_id
         self._storage = storage
         self._shard = shard
@@ -265,6 +266,7 @@ class Agreement:
             self.has_journal_gap,
             self._replication.progress(),
             trusts_snapshot=self.trusts_snapshot,
+            uncertain_ms=self.uncertain_ms,
             is_new=not self._ownership.served_under.joined(self._node_id, self.process),
             guarantees_digest=self._guarantees_digest,
             completions_lost_ms=self._shard.completions.lost_ms(self._clock.now_ms()),

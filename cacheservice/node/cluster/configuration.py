@@ -339,6 +339,8 @@ class Status:
     """A hash of each namespace's guarantee, by which nodes notice that their settings differ."""
     trusts_snapshot: bool = False
     """Whether an operator has asked for the node's snapshot, so that it counts without all voters."""
+    uncertain_ms: int = 0
+    """Time by which the node's restored entries have aged on the evidence of its wall clock alone."""
     is_new: bool = False
     """Whether the process knows no committed term in which it was a member."""
 

@@ -532,7 +532,9 @@ class _Succession:
                 return rank, kind, -status.restored, 0 if status.restored == FINAL else seats[node_id].disk
             if node_id not in self._running or placed.term < min(self._last.term, seats[node_id].joined):
                 # Journals differ by the writes that were in flight, so all but one are compared.
-                return rank, _Standing.RESTARTED, seats[node_id].disk
+                # A clock that is ahead has expired entries early, which the others must not drop too.
+                uncertain_ms = self._present[node_id].uncertain_ms
+                return rank, _Standing.RESTARTED, uncertain_ms, seats[node_id].disk
             return rank, _Standing.REJOINED if seats[node_id].joined == self._term else _Standing.UNBROKEN
 
         order = sorted(set(map(standing, placed.ranks)))

@@ -200,8 +200,9 @@ class Handoff:
         self._on_progress()
 
     async def _sync_journal(self) -> None:
-        """Makes the drops of outdated entries durable, because this node is about to count as in sync."""
+        """Makes drops and expirations durable, because this node is about to count as in sync."""
         if (journal := self._shard.journal) is not None:
+            journal.record_time()
             failure: str = await resolve(journal.wait_durable("", TIMEOUT_MS, lambda _, failure: failure))
             if failure and not journal.is_gap_recorded and len(self._ownership.configuration.placements) > 1:
                 raise PeerUnreachable(self._node_id, failure, maybe_executed=False)

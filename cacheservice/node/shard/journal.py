@@ -31,7 +31,17 @@ class PendingRecords:
     voids all earlier records of its key, so that a lower version can follow it.
     """
 
-    __slots__ = ("dropped", "entries", "fences", "is_atomic", "is_durable", "on_disk", "removals", "size")
+    __slots__ = (
+        "dropped",
+        "entries",
+        "fences",
+        "is_atomic",
+        "is_durable",
+        "needs_time",
+        "on_disk",
+        "removals",
+        "size",
+    )
 
     def __init__(self) -> None:
         self.entries: dict[str, bytes] = {}
@@ -44,6 +54,8 @@ class PendingRecords:
         self.is_atomic = False
         """Whether a restart must replay all records or none, because they include a transaction."""
         self.is_durable = False
+        self.needs_time = False
+        """Whether to commit even without records, for the sake of the commit's clock reading."""
         self.size = 0
         """Approximate size in bytes."""
         self.on_disk: asyncio.Future[str] | None = None
@@ -69,7 +81,6 @@ class Journal:
         """Whether the disk marks the journal as incomplete, so that it is not trusted after a restart."""
         self.sync_requested = asyncio.Event()
         """Set while a caller waits for the pending records to become durable."""
-        self.has_strict = namespaces.any_strict
         self._node_id = node_id
         self._namespaces = namespaces
         self._pending = PendingRecords()
@@ -97,18 +108,18 @@ class Journal:
             self._pending.dropped[key] = version
             self._pending.size += RECORD_BYTES
 
-    def evicted(self, key: str) -> None:
-        """Records an eviction with `journal = "write"`; the write-intent log covers the other keys.
+    def missed(self, key: str) -> None:
+        """Records that a key with `journal = "write"` has no entry; the write-intent log covers other keys.
 
-        Writes, hints and handoffs see only the entries in memory, so one on the disk alone would miss them.
+        Writes, hints and handoffs see only the entries in memory. One that was evicted or has expired would
+        miss them, and so must not return from the disk.
         """
         if self._namespaces.awaits_disk(key):
             self.dropped(key, 0)
 
-    def missed(self, key: str) -> None:
-        """Records that a strict key has no entry, so that an expired one cannot return after a restart."""
-        if self._namespaces.of(key).is_strict:
-            self.dropped(key, 0)
+    def record_time(self) -> None:
+        """Forces a commit. It has the time, so the entries that have expired stay so after a restart."""
+        self._pending.needs_time = True
 
     def keep_together(self, keys: Sequence[str]) -> None:
         """Has a restart replay all pending changes of a transaction's keys, or none."""

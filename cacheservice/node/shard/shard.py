@@ -208,7 +208,7 @@ class Shard:
     def begin_journal(self) -> Journal:
         """Records all further changes in a new `journal`, and returns it."""
         journal = self.journal = Journal(self._node_id, self.namespaces)
-        self.report_evictions(journal.evicted)
+        self.report_evictions(journal.missed)
         return journal
 
     def report_evictions(self, on_evict: Callable[[str], None]) -> None:

@@ -66,6 +66,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
         trusts_snapshot=status.trusts_snapshot,
+        uncertain_ms=status.uncertain_ms,
         is_new=status.is_new,
         **status.progress._asdict(),
     )
@@ -93,6 +94,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
         trusts_snapshot=status.trusts_snapshot,
+        uncertain_ms=status.uncertain_ms,
         is_new=status.is_new,
     )
 

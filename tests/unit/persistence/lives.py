@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from cacheservice.clock import Clock, SystemClock
+from cacheservice.clock import Clock, SystemClock, uptime
 from cacheservice.membership import Member
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
@@ -51,7 +51,7 @@ class Life:
 
 @asynccontextmanager
 async def life(
-    data_dir: Path, *, workers: int = 0, clock: Clock | None = None, **changed: Any
+    data_dir: Path, *, workers: int = 0, clock: Clock | None = None, boot_id: str = "", **changed: Any
 ) -> AsyncIterator[Life]:
     """Restores the files, and ends without a last snapshot. Raises UnusableFiles."""
     settings = _SETTINGS.model_copy(update={"data_dir": data_dir, "journal": "write", **changed})
@@ -59,7 +59,8 @@ async def life(
     shard = Shard(name, Store(int(settings.max_memory)), clock, namespaces_of(settings), Random(1))
     view = ClusterView(Ring([RingMember(name)]), active=frozenset({name}))
     node = Node(NodeConfig(name), shard, clock, NoTransport(), view)
-    snapshots = Snapshots(persistence_config(settings), clock, workers)
+    booted = uptime if type(clock) is SystemClock else lambda: (boot_id, clock.now_ms())
+    snapshots = Snapshots(persistence_config(settings), clock, workers, booted)
     try:
         await snapshots.restore(node, lambda: [Member(name, "127.0.0.1:1")])
         snapshots.settled()

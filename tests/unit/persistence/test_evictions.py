@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,19 @@ async def test_a_restore_gives_entries_up_only_if_asked_and_then_for_good(
         assert len(held) < len(KEYS)
     async with life(tmp_path) as node:
         assert node.held() == held
+
+
+async def test_a_backup_whose_durable_entries_do_not_fit_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "new" / "n1").mkdir(parents=True)
+    async with life(tmp_path / "old") as node:
+        for key in KEYS:
+            await node.set(key, 300_000)
+        shutil.copy(await node.snapshot(), tmp_path / "new" / "n1")
+    with pytest.raises(UnusableFiles, match="durable entries"):
+        async with life(tmp_path / "new", max_memory=1 << 20):
+            pass
+    async with life(tmp_path / "new") as node:
+        assert node.held() == KEYS
 
 
 async def test_expired_entries_of_a_journal_take_no_room(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from cacheservice.node.shard.intents import ChangeSet, UnsavedChanges
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence import intent_log, snapshot
+from cacheservice.persistence.files import DataFolder, UnusableFiles
 from cacheservice.ring import Ring
 from tests.resource_limits import limited
 from tests.unit.persistence.lives import KEYS, Life, life
@@ -158,15 +159,37 @@ async def test_an_open_log_outweighs_a_manifest_that_could_not_be_updated(
     assert await restored(data, "none") == []
 
 
-@pytest.mark.parametrize(("saved", "restarted"), [("none", "second"), ("second", "write")])
-async def test_a_change_of_the_journal_mode_brings_nothing_back(
-    data: Path, saved: str, restarted: str
-) -> None:
+@pytest.mark.parametrize(
+    "modes",
+    [
+        "none second second",
+        "second second write",
+        "write none write",
+        "second none second",
+        "none second none",
+    ],
+)
+async def test_a_change_of_the_journal_mode_brings_nothing_back(data: Path, modes: str) -> None:
+    saved, deleted, restarted = modes.split()
     async with killed(data, saved) as node:
         await save_keys(node)
-    async with killed(data, "second") as node:
+    async with killed(data, deleted) as node:
         CHANGES["deleted"](node.node.shard)
     assert await restored(data, restarted) == await restored(data, restarted) == KEYS[1:]
+
+
+async def test_a_change_of_the_journal_mode_needs_a_snapshot(data: Path) -> None:
+    def fail(*_: object) -> None:
+        raise OSError("no space left")
+
+    async with killed(data, "second") as node:
+        await save_keys(node)
+        CHANGES["deleted"](node.node.shard)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DataFolder, "add", fail)
+        with pytest.raises(UnusableFiles, match="journal or consistency has changed"):
+            await restored(data, "write")
+    assert await restored(data, "write") == KEYS[1:]
 
 
 async def test_a_folder_renamed_after_a_power_cut_is_no_backup(
