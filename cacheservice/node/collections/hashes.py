@@ -122,7 +122,7 @@ class PackedHash:
         """Removes these fields. Returns the edit, and how many there were. O(log n) for each."""
         rows = self._find(fields)
         found = [field for field, row in rows.items() if self._at(row)]
-        return self._edit(rows, dict.fromkeys(found)), len(found)
+        return self._edit(rows, dict.fromkeys(rows)), len(found)
 
     def _find(self, fields: Collection[bytes]) -> dict[bytes, int]:
         """Returns the row of each field, or the complement (~) of its insertion point if it is absent."""
@@ -149,7 +149,8 @@ class PackedHash:
             row = rows[field]
             if stored is not None and stored[1] <= self._now:
                 stored = None
-            if stored == self._at(row):
+            # An expired field is removed too: the clock may step back, or the next primary's may be behind.
+            if stored == self._at(row) and (stored is not None or row < 0):
                 continue
             start, stop = (row, row + 1) if row >= 0 else (~row, ~row)
             cuts.append((start, stop, 0 if stored is None else 1))

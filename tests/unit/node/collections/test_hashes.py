@@ -159,3 +159,11 @@ def test_an_increment_does_not_change_when_a_field_expires() -> None:
     edit, sums = PackedHash(value, now=9).increment({b"a": 1})
     assert sums == [2]
     assert PackedHash(made(edit, value), now=9).get([b"a"]) == {b"a": (b"2", 10)}
+
+
+def test_removing_an_expired_field_holds_for_a_clock_that_is_behind() -> None:
+    edit, _ = PackedHash(now=0).set({b"field": (b"old", 10)})
+    assert edit is not None
+    edit, removed = PackedHash(edit.value(b""), now=20).remove([b"field"])
+    assert edit is not None
+    assert (removed, edit.value(b"")) == (0, b"")
