@@ -80,8 +80,8 @@ class Load:
     """Whether a node had stored the value when the load ended."""
     as_of: float = 0
     """The `LoadResult.as_of` so far: the start of the load, until a node confirms its lease."""
-    has_rival: bool = False
-    """For a load without a lease: whether a node has since told a caller to wait for the lease's holder."""
+    in_outage: bool = False
+    """Whether neither the load's caller nor any that joined it has reached a node."""
 
     def seconds(self, clock: Callable[[], float] = time.perf_counter) -> float:
         """Returns the duration of the load so far, in seconds.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -113,6 +114,8 @@ class LoadPlan:
     """Keys whose cached values this client's codec cannot decode."""
     wait_errors: list[BaseException] = field(default_factory=list)
     """Errors of the waits for other callers' loads."""
+    called: float | None = None
+    """When the call began, in monotonic seconds. It may share any load that began later."""
 
     def result(self) -> dict[str, Any]:
         """Returns the values. Raises the first error if there was any."""
@@ -179,14 +182,15 @@ class ReadThrough:
         Waits up to `wait` seconds for another loader.
         """
         with self._telemetry.load_span("get_or_load"):
+            called = time.monotonic()
             acquired = await self._loads.acquire_one(key)
             if isinstance(acquired, LeasedRead):
                 value = _decode(self._values, key, acquired.value)
                 if value is not _UNDECODABLE:
                     return value
-                plan = await self._replace_undecodable(LoadPlan({}, [], [], [], [], [key]))
+                plan = await self._replace_undecodable(LoadPlan({}, [], [], [], [], [key], called=called))
             else:
-                plan = await self._plan(acquired)
+                plan = await self._plan(called, acquired)
 
             async def load(_: list[str]) -> dict[str, Any]:
                 return {key: await self._call_loader(loader)}
@@ -240,10 +244,10 @@ class ReadThrough:
         await self.end_write(load, key, value, options, cache)
 
     async def begin(self, keys: list[str], reads: dict[str, LeasedRead] | None = None) -> LoadPlan:
-        return await self._plan(await self._loads.acquire(keys, reads))
+        return await self._plan(time.monotonic(), await self._loads.acquire(keys, reads))
 
-    async def _plan(self, acquired: Acquired) -> LoadPlan:
-        plan = LoadPlan({}, [], [], [], [])
+    async def _plan(self, called: float, acquired: Acquired) -> LoadPlan:
+        plan = LoadPlan({}, [], [], [], [], called=called)
         self._extend_plan(acquired, plan)
         return await self._replace_undecodable(plan) if plan.undecodable else plan
 
@@ -307,16 +311,16 @@ class ReadThrough:
                 task.cancel()
 
     def _waits(self, plan: LoadPlan, seconds: float | None) -> _Waits:
-        return {asyncio.create_task(self._wait_for(key, seconds)): key for key in plan.awaited}
+        return {asyncio.create_task(self._wait_for(key, seconds, plan.called)): key for key in plan.awaited}
 
-    async def _wait_for(self, key: str, seconds: float | None) -> Any:
+    async def _wait_for(self, key: str, seconds: float | None, called: float | None) -> Any:
         """Waits for another caller's load. Returns the decoded value, or a Load for this caller to run.
 
         If the value has another codec or schema, one caller loads again without caching, and the rest wait.
         """
         now = asyncio.get_running_loop().time
         deadline = None if seconds is None else now() + seconds
-        while not isinstance(result := await self._loads.wait(key, seconds), Load):
+        while not isinstance(result := await self._loads.wait(key, seconds, called), Load):
             if (value := _decode(self._values, key, result)) is not _UNDECODABLE:
                 return value
             if loads := self._loads.unleased((key,)).loads:

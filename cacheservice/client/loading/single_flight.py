@@ -183,16 +183,19 @@ class SingleFlight:
         They load without leases, unless loads were recently throttled: then they wait, because the nodes may
         only be overloaded by waiting callers.
         """
-        return Acquired(awaited=keys) if time.monotonic() < self._throttled_until else self.unleased(keys)
+        if time.monotonic() < self._throttled_until:
+            return Acquired(awaited=keys)
+        return self.unleased(keys, in_outage=True)
 
-    def unleased(self, keys: Iterable[str]) -> Acquired:
+    def unleased(self, keys: Iterable[str], *, in_outage: bool = False) -> Acquired:
         """Starts loads without leases, except for keys that others in this process are loading."""
         acquired = Acquired()
         for key in keys:
-            if key in self.in_flight:
+            if load := self.in_flight.get(key):
+                load.in_outage &= in_outage
                 acquired.awaited.append(key)
             else:
-                acquired.loads.append(self._begin(key))
+                acquired.loads.append(self._begin(key, in_outage=in_outage))
         return acquired
 
     def _classify(self, reads: Mapping[str, LeasedRead]) -> Acquired:
@@ -207,7 +210,7 @@ class SingleFlight:
             else:
                 self._record_throttling(found)
                 if load := self.in_flight.get(key):
-                    load.has_rival = True
+                    load.in_outage = False
                 acquired.awaited.append(key)
         return acquired
 
@@ -215,25 +218,30 @@ class SingleFlight:
         if found.failure is not None and found.failure.may_wait:
             self._throttled_until = time.monotonic() + THROTTLE_TIMEOUT_SECONDS
 
-    async def wait(self, key: str, seconds: float | None) -> bytes | Load | None:
+    async def wait(self, key: str, seconds: float | None, called: float | None = None) -> bytes | Load | None:
         """Waits for another caller's load. Returns the value, or a Load if this caller must now load it.
 
         If the load fails, raises a copy of the loader's exception, or LoadFailed if it ran in another
         process. Raises DeadlineExceeded after `seconds`, and RecursiveLoad if waiting would deadlock. Without
         `seconds`, a throttled load raises LoadFailed after THROTTLE_TIMEOUT_SECONDS.
+        The value was current at the monotonic time `called`, by default now, or later.
         """
+        called = time.monotonic() if called is None else called
         enclosing = self._enclosing()
         for load in enclosing:
             load.awaits.append(key)
         try:
-            return await self._wait(key, math.inf if seconds is None else seconds, enclosing)
+            return await self._wait(key, math.inf if seconds is None else seconds, called, enclosing)
         finally:
             for load in enclosing:
                 load.awaits.remove(key)
 
-    async def _wait(self, key: str, seconds: float, enclosing: Sequence[Load]) -> bytes | Load | None:
+    async def _wait(
+        self, key: str, seconds: float, called: float, enclosing: Sequence[Load]
+    ) -> bytes | Load | None:
         now = asyncio.get_running_loop().time
-        began, called = now(), time.monotonic()
+        began = now()
+        poll_seconds = long_poll = NESTED_WAIT_SECONDS if enclosing else math.inf
         throttle_timeout = THROTTLE_TIMEOUT_SECONDS if enclosing or seconds == math.inf else math.inf
         while (left := began + seconds - now()) > 0:
             load = self.in_flight.get(key)
@@ -243,10 +251,12 @@ class SingleFlight:
                 await asyncio.wait((done,), timeout=timeout_or_none(left))
                 if done.done() and not done.cancelled() and (ended := _result(done)).as_of >= called:
                     return ended.value
+                poll_seconds = FIRST_PAUSE_SECONDS  # The node may hang, which a long poll would notice late.
                 continue
             if enclosing and now() - began >= NESTED_WAIT_SECONDS:
                 return self._begin(key)
-            found = await self._wait_for_remote(key, min(left, NESTED_WAIT_SECONDS) if enclosing else left)
+            found = await self._wait_for_remote(key, min(left, poll_seconds))
+            poll_seconds = long_poll
             if isinstance(found, Load):
                 return found
             if found is None:
@@ -294,7 +304,7 @@ class SingleFlight:
             found = _result(wait.task)
         except NO_CACHE as error:
             _log.debug("loading without the cache: %s", error)
-            return None if key in self.in_flight else self._begin(key)
+            return None if key in self.in_flight else self._begin(key, in_outage=True)
         if found.token and not wait.is_claimed:
             wait.is_claimed = True
             return self._begin(key, found)
@@ -310,7 +320,7 @@ class SingleFlight:
     ) -> None:
         """Stores loaded values, None if there is none, and hands them to all callers that wait for them.
 
-        Values that are not to be `cached` go only to callers that wait in this process.
+        Values that are not to be `cached` go only to callers in this process that came before the load.
         """
         loaded = list(zip(loads, values, strict=True))
         to_fill = [
@@ -319,7 +329,7 @@ class SingleFlight:
         for load, is_cached in zip(loads, cached, strict=True):
             if not is_cached:
                 self.release_lease(load.key, load.token)
-            if not (is_cached if load.token else load.has_rival):
+            if load.in_outage:
                 load.as_of = time.monotonic()  # No node can confirm it. Sharing it protects the origin.
         await self._leases.fill(to_fill, options)
         for load, value in loaded:
@@ -385,11 +395,11 @@ class SingleFlight:
         if self.in_flight:
             loop.call_soon_threadsafe(self._start_renewing)
 
-    def _begin(self, key: str, found: LeasedRead | None = None) -> Load:
+    def _begin(self, key: str, found: LeasedRead | None = None, *, in_outage: bool = False) -> Load:
         """Registers a load of the key in this process, under the lease in `found` if there is one."""
         done = asyncio.get_running_loop().create_future()
         if found is None:
-            load = Load(key, b"", None, done, self._lost)
+            load = Load(key, b"", None, done, self._lost, in_outage=in_outage)
         else:
             current = found if found.is_servable else None
             load = Load(

@@ -136,9 +136,9 @@ async def test_callers_that_wait_for_a_load_of_another_type_share_a_new_one(
     loading, waiting = asyncio.Event(), asyncio.Semaphore(0)
     wait, loads = cache.loads.wait, []
 
-    async def counted_wait(key: str, seconds: float | None) -> Any:
+    async def counted_wait(key: str, *times: float | None) -> Any:
         waiting.release()
-        return await wait(key, seconds)
+        return await wait(key, *times)
 
     @cache.cached("a")
     async def user() -> User:

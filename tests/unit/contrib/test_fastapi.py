@@ -323,9 +323,9 @@ async def test_who_waits_gets_the_same_error(shop: Shop, monkeypatch: pytest.Mon
     waiting: list[str] = []
     wait = SingleFlight.wait
 
-    async def counted(loads: SingleFlight, key: str, seconds: float | None) -> object:
+    async def counted(loads: SingleFlight, key: str, *times: float | None) -> object:
         waiting.append(key)
-        return await wait(loads, key, seconds)
+        return await wait(loads, key, *times)
 
     monkeypatch.setattr(SingleFlight, "wait", counted)
     async with client_of(shop.app) as client:
