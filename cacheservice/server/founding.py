@@ -33,18 +33,18 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     awaited = await gossip.silent_seeds(statuses, or_closed=needs_response)
     if needs_response:
         awaited = awaited or sorted(members - statuses.keys())
+    ending = f"{unused and f'. Also, {unused}'} ({_DOCS})"
     if awaited:
         return (
             f"this node waits for {format_list(awaited)}, which may be serving behind a network partition, "
             "or have newer data on disk. Start these nodes; if they are gone for good, "
-            "remove them from seeds"
-            f"{unused and f'. Also, {unused}'} ({_DOCS})"
+            f"remove them from seeds{ending}"
         )
     if pods := missing_pods(settings.initial_node_ids, statuses, statuses, evidence):
         return (
             f"this node waits for {format_list(pods)}, because pods that DNS omits may have newer data. "
             "Scale the StatefulSet up, or set initial_pods if it is to have no such pods. "
-            f"If a pod cannot start because its volume is lost, delete its claim and the pod ({_DOCS})"
+            f"If a pod cannot start because its volume is lost, delete its claim and the pod{ending}"
         )
     if unused:
         raise UnusableFiles(f"cannot start, because {unused} ({_FOLDER_DOCS})")

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from cacheservice import Client
 from cacheservice.node.operations import Change
 from cacheservice.persistence.files import UnusableFiles, unused_journaled_folders
 from cacheservice.server import app
@@ -75,6 +76,15 @@ async def test_pods_with_volumes_found_no_cluster_without_pod_0(
     assert "waits for pod-0," in await refused(one)
     await joining(stack, node_id="pod-0", ordinal=0, data_dir=tmp_path, seeds=[address_of(one)])
     await until(one._node.ownership.is_serving)
+
+
+async def test_a_pod_that_waits_for_the_initial_pods_names_unused_journals(
+    stack: AsyncExitStack, durable: dict[str, Any]
+) -> None:
+    async with LocalCluster(**durable) as earlier, Client(earlier.addresses) as client:
+        await client.set("k", b"v")
+    pod, _ = await joining(stack, node_id="pod-0", ordinal=0, **durable)
+    assert "no running node uses the journaled entries" in await refused(pod)
 
 
 async def test_a_statefulset_whose_ordinals_start_above_0_founds_a_cluster(
