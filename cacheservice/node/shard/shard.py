@@ -131,6 +131,8 @@ MAX_COLLECTION_BYTES: Final = 1024 * 1024
 _OMITTED = pack(Entry(b"", 0, 0))
 _NO_ID_PARTS: Final[list[Part]] = [NO_IDS]
 _HIT: Final = int(GetOutcome.HIT)
+_CUT_BYTES: Final = 256
+"""Longer than the value of any counter or rate limit."""
 
 
 class Shard:
@@ -638,12 +640,20 @@ class Shard:
         return TouchResult(True, entry.version), self._write(operation.key, entry)
 
     def _fresh_entry(self, key: str, now: int) -> Entry | None:
-        """Returns the key's entry if it has an unexpired value. Raises WrongKind for a collection."""
+        """Returns the key's entry if it has an unexpired value. Raises WrongKind for a collection.
+
+        A value that is too long for a counter or a rate limit is cut, because copying it takes long.
+        """
         packed = self.store.peek(key, now)
         if packed and is_collection(packed) and (error := self._collections.wrong_kind_error(packed)):
             raise error
-        stored = unpack(self.compression.decompress(packed)) if packed else None
-        return stored if stored is not None and stored.is_fresh(now) and not stored.absent else None
+        if not packed:
+            return None
+        plain = self.compression.decompress(packed)
+        if len(plain) > _CUT_BYTES:
+            plain = Packed(plain[: value_start(plain) + _CUT_BYTES])
+        stored = unpack(plain)
+        return stored if stored.is_fresh(now) and not stored.absent else None
 
     def _check_exact_ttl(self, key: str, ttl_ms: int, field: str, relation: str) -> None:
         """Raises InvalidArgument unless the namespace allows a time to live that must not be shortened."""
