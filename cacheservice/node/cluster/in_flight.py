@@ -12,6 +12,7 @@ Requests on one lane (`Transport.lane`) do not overtake each other, so most writ
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
 
 from cacheservice.node.operations import Change
@@ -30,11 +31,6 @@ class Delivery:
         self.sent: list[tuple[str, object, list[str]]] = []
         """The node, lane and keys of each request."""
 
-    def notify(self) -> None:
-        for callback in self.on_progress:
-            asyncio.get_running_loop().call_soon(callback)
-        self.on_progress.clear()
-
 
 class InFlight:
     """The deliveries of one term. A request that has failed may still arrive, so it stays in flight."""
@@ -45,6 +41,7 @@ class InFlight:
         """By node, lane and key: the latest delivery of a value."""
         self._planned: dict[tuple[str, str], list[Delivery]] = {}
         """By node and key: the deliveries that have read a value, and will send it in a later round."""
+        self._ready: deque[Callable[[], None]] = deque()
 
     def plan(self, delivery: Delivery, node_id: str, key: str) -> None:
         """Records a value that will be sent later. Call `unplan` once it is sent or given up."""
@@ -55,7 +52,7 @@ class InFlight:
         deliveries.remove(delivery)
         if not deliveries:
             del self._planned[node_id, key]
-        delivery.notify()
+        self._notify(delivery)
 
     def ahead_of(self, delivery: Delivery, node_id: str, lane: object, key: str) -> Delivery | None:
         """Returns a delivery that a planned value could overtake if it were sent on this lane now."""
@@ -107,7 +104,18 @@ class InFlight:
                 lanes.pop(lane, None)
         # Otherwise the deliveries of a hot key would form an endless chain.
         delivery.overtaken = {}
-        delivery.notify()
+        self._notify(delivery)
+
+    def _notify(self, delivery: Delivery) -> None:
+        if delivery.on_progress:
+            self._ready.extend(delivery.on_progress)
+            delivery.on_progress.clear()
+            asyncio.get_running_loop().call_soon(self._run_ready)
+
+    def _run_ready(self) -> None:
+        """Also runs those that become ready meanwhile. At one per turn, a hot key's queue would never end."""
+        while self._ready:
+            self._ready.popleft()()
 
     def term_began(self, term: int) -> None:
         """Forgets all requests, because replicas refuse those of earlier terms."""

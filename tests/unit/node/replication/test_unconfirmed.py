@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import Overloaded
+from cacheservice.node.cluster.in_flight import Delivery
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.shard.namespaces import Namespaces
@@ -163,6 +164,18 @@ async def test_groups_that_have_waited_leave_together() -> None:
     async with asyncio.timeout(0.2):  # Of virtual time. One after the other would take 0.5 s.
         results = await asyncio.gather(*[run(cluster, f"INCR {A}", f"INCR {B}", via="n2") for _ in range(20)])
     assert results == [[f":{number + 1}"] * 2 for number in range(20)]
+
+
+async def test_groups_that_have_waited_leave_in_one_turn_of_the_loop() -> None:
+    cluster = await Cluster(RING).start()
+    node, ahead = cluster.nodes["n2"], Delivery()
+    node.replicator.in_flight.plan(ahead, "n3", A)
+    waiting = asyncio.gather(*[run(cluster, f"INCR {A}", f"INCR {B}", via="n2") for _ in range(20)])
+    await asyncio.sleep(0.01)
+    node.replicator.in_flight.unplan(ahead, "n3", A)
+    await asyncio.sleep(0)
+    assert len(node.replicator.requests_to(["n3"])) == 20
+    await waiting
 
 
 async def test_messages_and_memory_are_bounded() -> None:
