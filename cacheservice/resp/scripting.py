@@ -32,6 +32,7 @@ DISABLED: Final = "ERR scripts are disabled; set redis_scripts = true on every n
 DIFFERENCES: Final = "Needs `redis_scripts`; see [scripts](../guides/redis-protocol.md#lua-scripts)."
 
 _UNDECLARED: Final = "ERR the script must declare these keys in KEYS:"
+_UNDECLARED_REPLY: Final = b"-" + _UNDECLARED.encode()
 _FLAGS: Final = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
 
 RUNS: Final = dict.fromkeys(("ok", "error", "undeclared_keys", "time_limit", "memory_limit", "busy"), 0)
@@ -62,10 +63,9 @@ def with_keys(args: list[bytes], reply: Reply) -> list[bytes] | None:
     So routing and rights see every key in advance (reconnaissance, as in Calvin: Thomson et al., 2012).
     The names follow the number of keys in its argument, percent-encoded.
     """
-    marker = b"-" + _UNDECLARED.encode()
-    if not (isinstance(reply, Encoded) and reply.data.startswith(marker)):
+    if not (isinstance(reply, Encoded) and reply.data.startswith(_UNDECLARED_REPLY)):
         return None
-    return [args[0], args[1], args[2] + reply.data[len(marker) : -2], *args[3:]]
+    return [args[0], args[1], args[2] + reply.data[len(_UNDECLARED_REPLY) : -2], *args[3:]]
 
 
 @command("eval", -3, reads=declared_keys, writes=declared_keys, differences=DIFFERENCES)
@@ -76,7 +76,10 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
     calls = _Calls(db, {*keys, *added}, may_write)
     outcome = "ok"
     try:
-        return Encoded(INTERPRETER.run(args[1], keys, arguments, db.version, calls.call))
+        reply = INTERPRETER.run(args[1], keys, arguments, db.version, calls.call)
+        if reply.startswith(_UNDECLARED_REPLY):  # Its writes stand, so `with_keys` must not have it repeated.
+            reply = b"-ERR the script returned: " + reply[1:]
+        return Encoded(reply)
     except Error as error:
         outcome = outcome_of(error)
         raise

@@ -19,6 +19,8 @@ from cacheservice.ring import hash_tag
 COMMAND_MODULES: Final = [strings, keys, hashes, lists, sets, sorted_sets, scripting]
 """Importing these modules fills the table of commands."""
 MAX_TOTAL_ARGUMENTS: Final = 250_000
+EXPIRY_ONLY: Final = 1
+"""In `watched` without commands: the caller does not need the key's state, which may take memory."""
 
 _REQUEST_IDS: Final = count(1 + secrets.randbits(61))
 
@@ -44,8 +46,11 @@ class Request:
 
     def run(self, keyspace: Keyspace) -> list[bytes]:
         if not self.commands:
-            versions = [b"%d" % keyspace.watch_state(key) for key in self.watched]
-            return versions + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]
+            states = [
+                b"0" if wanted == EXPIRY_ONLY else b"%d" % keyspace.watch_state(key)
+                for key, wanted in self.watched.items()
+            ]
+            return states + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]
         if len(self.commands) > 1 or self.watched:
             return list(self.steps(keyspace))[-1] or []
         database = Database(keyspace, self.database, self.version)

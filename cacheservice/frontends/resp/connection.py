@@ -42,7 +42,7 @@ UNAUTHENTICATED_BYTES: Final = 16 * 1024
 SCRIPT_CACHE_BYTES: Final = 4 * 1024 * 1024
 
 _BEFORE_AUTH: Final = (b"auth", b"hello", b"quit", b"reset")
-_MULTI: Final = (b"multi", b"exec", b"discard")
+_MULTI: Final = (b"multi", b"exec", b"discard", b"unwatch")
 _BEFORE_JOIN: Final = (*_BEFORE_AUTH, *_MULTI, b"client", b"command", b"config", b"info", b"select")
 _HTTP: Final = (b"post", b"host:")
 """Words that begin lines of an HTTP request. A web page could otherwise send commands in a request's body."""

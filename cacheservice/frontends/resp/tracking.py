@@ -23,7 +23,7 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.resp.database import DATABASES, key_of, name_of
 from cacheservice.resp.protocol import OK, Error, Map, Push, Reply, Set
 from cacheservice.resp.table import SYNTAX, integer, lookup, names_in, shown
-from cacheservice.resp.transaction import build
+from cacheservice.resp.transaction import EXPIRY_ONLY, build
 from cacheservice.server.gateway import BudgetedTable, Caller, TransactionResult, resolve, text_bytes
 
 MAX_TRACKED_BYTES = 32 << 20
@@ -154,7 +154,7 @@ class Tracking:
     async def _schedule_expiry(self, keys: list[str]) -> None:
         connection, loop = self._connection, asyncio.get_running_loop()
         began = loop.time()
-        lookups = [build([], 2, 0, {key: 0}) for key in keys]
+        lookups = [build([], 2, 0, {key: EXPIRY_ONLY}) for key in keys]
         results = await resolve(connection.gateway.execute(connection.caller, lookups, None)) if keys else []
         for key, result in zip(keys, results, strict=True):
             if not isinstance(result, TransactionResult):

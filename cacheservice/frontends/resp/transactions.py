@@ -151,8 +151,7 @@ def _check_stages(connection: Connection, parts: list[list[list[bytes]]], watche
     "watch",
     -2,
     "The keys must have the transaction's hash tag. `DEL` of a missing key counts as a change, "
-    "and so does any node's failure, arrival or departure. "
-    "A missing key that is created and then expires or is evicted does not.",
+    "and so does any node's failure, arrival or departure.",
 )
 async def watch(connection: Connection, args: list[bytes]) -> Reply:
     state = connection.multi

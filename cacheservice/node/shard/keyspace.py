@@ -81,12 +81,14 @@ class Keyspace:
         """Returns a digest that changes with `version`, when a hash field expires, and with the term.
 
         A new term may roll back a write that the watcher has read, and so restore the watched version.
+        So does the expiry of an entry that was created since, which is why absences are numbered.
         """
+        absence = 0 if self.kind(key) else self._shard.absences.number_of(key)
         fields = 0
         if self.kind(key) == "hash":
             stored = self.collection(key)
             fields = PackedHash(stored.packed, stored.start, now=stored.now).size
-        return xxh3_64_intdigest(b"%d %d %d" % (self._shard.term, self.version(key), fields))
+        return xxh3_64_intdigest(b"%d %d %d %d" % (self._shard.term, self.version(key), fields, absence))
 
     def ttl_ms(self, key: str) -> int:
         """Returns the remaining time to live; 0 if the key is missing or never expires."""

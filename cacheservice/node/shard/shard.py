@@ -78,6 +78,7 @@ from cacheservice.node.operations import (
     is_write,
 )
 from cacheservice.node.rate_limits import Bucket, refill_ms, take_tokens
+from cacheservice.node.shard.absences import Absences
 from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.columns import Errors, Reads, Row
 from cacheservice.node.shard.completions import Completions, as_retried, pack_result, unpack_result
@@ -165,6 +166,7 @@ class Shard:
         """The fences whose entries the store may still hold, by the task that removes them."""
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
+        self.absences = Absences(self.budgets)
         self.settling = Settling(clock, namespaces)
         self.completions = Completions(clock.now_ms(), self.budgets)
         self.unconfirmed = Unconfirmed(node_id, self.stored_bytes)
@@ -1120,6 +1122,8 @@ class Shard:
             self.unconfirmed.stored(key, len(packed))
         if self.settling.is_on:
             self.settling.stored(key, packed)
+        if self.absences.may_exist:
+            self.absences.end(key)
         # The key has a value again, so its tombstone and a lease to load it are obsolete.
         if self.tombstones.may_exist:
             self.tombstones.forget(key)

@@ -22,7 +22,7 @@ from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Nam
 from cacheservice.node.shard.transactions import execute
 from cacheservice.node.tasks import resolve
 from cacheservice.resp.protocol import encode
-from cacheservice.resp.transaction import build
+from cacheservice.resp.transaction import EXPIRY_ONLY, build
 from cacheservice.server.auth.access import required_rights
 from tests.unit.node.cluster import Cluster, key_owned_by
 from tests.unit.node.shard.test_compression import Fixture, record
@@ -165,6 +165,24 @@ async def test_a_watch_fails_if_a_write_was_read_and_then_rolled_back(cluster: C
     cluster.crash("n2")
     await cluster.one("n1", build([[b"SET", A.encode(), b"7"]], 2, 0, watched))
     assert await run(cluster, f"GET {A}") == ["5"]
+
+
+async def test_a_watched_key_that_comes_and_goes_has_changed(cluster: Cluster) -> None:
+    watched = await watch(cluster, A)
+    await run(cluster, f"LPOP {A}", f"SET {B} 1")
+    assert await watch(cluster, A) == watched
+    await cluster.write("n1", A, b"1", ttl_ms=10)
+    await asyncio.sleep(0.1)
+    assert await watch(cluster, A) != watched
+
+
+async def test_a_forgotten_absence_counts_as_changed(cluster: Cluster) -> None:
+    cluster.nodes["n2"].shard.budgets.by_resource["redis watches"].limit = 500
+    watched = await watch(cluster, A)
+    await cluster.one("n1", build([], 2, 0, {B: EXPIRY_ONLY}))
+    assert await watch(cluster, A) == watched
+    await watch(cluster, B)
+    assert await watch(cluster, A) != watched
 
 
 async def test_the_expiry_of_a_field_changes_a_watched_key(cluster: Cluster) -> None:

@@ -94,6 +94,13 @@ async def test_a_script_with_undeclared_keys_writes_and_publishes_once(cluster: 
     assert [(await subscriber.receive())[2] for _ in range(2)] == [b"1", b"end"]
 
 
+async def test_a_script_that_imitates_undeclared_keys_writes_once(redis: RedisClient) -> None:
+    text = "the script must declare these keys in KEYS: {k}a"
+    script = f"redis.call('incr', KEYS[1]) return redis.error_reply('ERR {text}')"
+    assert text in await redis(["EVAL", script, "1", "k"])
+    assert await redis("GET k") == b"1"
+
+
 async def test_a_script_sees_neither_the_host_nor_earlier_scripts(redis: RedisClient) -> None:
     for name in ("python", "io", "debug", "package", "require", "load", "loadstring", "dofile", "getfenv"):
         assert "nonexistent global" in await redis(["EVAL", f"return {name}", "0"])

@@ -121,6 +121,15 @@ async def test_no_part_runs_if_the_node_joins_meanwhile(cluster: RedisCluster, r
         assert (await redis.pipeline(*after, "EXEC", "GET a"))[-1] is None
 
 
+async def test_unwatch_ends_a_watch_refused_before_the_join(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
+    cluster.servers["n1"]._admission.is_open = False
+    await redis.pipeline("WATCH a", "UNWATCH")
+    cluster.servers["n1"]._admission.is_open = True
+    assert await multi(redis, "INCR a") == [1]
+
+
 def test_each_key_belongs_to_one_database() -> None:
     for number in 0, 1, 11:
         for name in b"", b"a", b"@db1:a", b"\xff":
