@@ -21,6 +21,11 @@ def added(key: str, value: bytes | None, initial: int, delta: int) -> int:
     return total
 
 
+def format_integer(number: int) -> bytes:
+    """Returns the number in decimal. With `%d` or `str`, mypyc 2.4.1 leaks integers from 2**62 on."""
+    return b"%i" % number
+
+
 def _number(key: str, value: bytes) -> int:
     if _is_decimal(value) and _is_int64(number := int(value)):
         return number

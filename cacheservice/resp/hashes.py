@@ -6,6 +6,7 @@ from typing import Final
 
 from cacheservice.names import unescape
 from cacheservice.node.collections.hashes import NEVER, ExpiringValue, PackedHash
+from cacheservice.node.counters import format_integer
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import EXPIRY_UNITS, expiry_conditions, may_expire, time_to_live
 from cacheservice.resp.members import (
@@ -142,7 +143,7 @@ def hincrby(db: Database, args: list[bytes]) -> Reply:
     value, expires = found.get([field]).get(field, (b"0", NEVER))
     total = integer_sum(integer(value, "ERR hash value is not an integer"), delta)
     db.check_counter(args[1])
-    db.edit(args[1], found.set({field: (b"%d" % total, expires)})[0])
+    db.edit(args[1], found.set({field: (format_integer(total), expires)})[0])
     return total
 
 

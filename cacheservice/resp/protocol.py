@@ -115,7 +115,7 @@ def encode(reply: Reply, version: int) -> bytes:
     if isinstance(reply, bool) and version == 3:
         return b"#t\r\n" if reply else b"#f\r\n"
     if isinstance(reply, int):
-        return b":%d\r\n" % int(reply)
+        return b":%i\r\n" % int(reply)  # Not %d; see `counters.format_integer`.
     if isinstance(reply, list):
         return _aggregate(b"*", len(reply), reply, version)
     if isinstance(reply, Error):
@@ -165,7 +165,7 @@ def format_double(number: float) -> bytes:
     if not math.isfinite(number):
         return repr(number).encode()
     if number.is_integer() and abs(number) <= 2.0**62:
-        return b"%d" % int(number)
+        return b"%i" % int(number)
     decimal = Decimal(repr(number)).normalize()
     last_digit = int(decimal.as_tuple().exponent)
     is_plain = -7 < last_digit < 8 or (last_digit < 0 and abs(decimal.adjusted()) < 4)

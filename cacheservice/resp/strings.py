@@ -6,6 +6,7 @@ import re
 from decimal import Context, Decimal
 from typing import Final
 
+from cacheservice.node.counters import format_integer
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import NOT_ATOMIC, ONE_TAG, persist, time_to_live
 from cacheservice.resp.protocol import OK, Error, Reply
@@ -192,7 +193,7 @@ def incr(db: Database, args: list[bytes]) -> Reply:
     value = db.get(args[1])
     total = delta if value is None else integer_sum(integer(value), delta)
     db.check_counter(args[1])
-    db.update(args[1], b"%d" % total)
+    db.update(args[1], format_integer(total))
     return total
 
 

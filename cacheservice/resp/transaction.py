@@ -8,6 +8,7 @@ from typing import Final
 
 from cacheservice.errors import format_key
 from cacheservice.limits import MAX_BATCH
+from cacheservice.node.counters import format_integer
 from cacheservice.node.operations import Steps, Transaction
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import hashes, keys, lists, scripting, sets, sorted_sets, strings
@@ -47,7 +48,7 @@ class Request:
     def run(self, keyspace: Keyspace) -> list[bytes]:
         if not self.commands:
             states = [
-                b"0" if wanted == EXPIRY_ONLY else b"%d" % keyspace.watch_state(key)
+                b"0" if wanted == EXPIRY_ONLY else format_integer(keyspace.watch_state(key))
                 for key, wanted in self.watched.items()
             ]
             return states + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]

@@ -6,10 +6,14 @@ In a trial, a compiled coroutine continued after it had been cancelled (docs/des
 from __future__ import annotations
 
 import ast
+import sys
 import tomllib
 from pathlib import Path
 
 import pytest
+
+from cacheservice.node.counters import format_integer
+from cacheservice.resp.protocol import encode
 
 ROOT = Path(__file__).resolve().parents[2]
 HOT_PATH = (
@@ -87,3 +91,10 @@ def test_what_each_key_passes_is_compiled_unless_it_waits() -> None:
     expected = {f"/cacheservice/{name}" for name in names - LEFT_OUT}
     hooks = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert sorted(hooks["hooks"]["mypyc"]["include"]) == sorted(expected)
+
+
+def test_formatting_leaks_no_large_integer() -> None:
+    number = int("9" * 19)
+    references = sys.getrefcount(number)
+    assert encode(number, 2) == b":" + format_integer(number) + b"\r\n"
+    assert sys.getrefcount(number) == references

@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 from cacheservice.node.collections.edit import Cut, Edit, Part, growth, merged, spliced
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HASH, HEADER, parse_header
 from cacheservice.node.collections.strings import PackedStrings
-from cacheservice.node.counters import added
+from cacheservice.node.counters import added, format_integer
 
 NEVER: Final = 2**64 - 1
 TIME_BYTES: Final = 8
@@ -115,7 +115,7 @@ class PackedHash:
         for field, row in rows.items():
             value, expires = self._at(row) or (None, NEVER)
             sums.append(added(field.decode(), value, initial, deltas[field]))
-            written[field] = (b"%d" % sums[-1], expires)
+            written[field] = (format_integer(sums[-1]), expires)
         return self._edit(rows, written), sums
 
     def remove(self, fields: Collection[bytes]) -> tuple[Edit | None, int]:

@@ -36,7 +36,7 @@ from cacheservice.node.collections.stored import (
     own_expiry,
     start_of,
 )
-from cacheservice.node.counters import added
+from cacheservice.node.counters import added, format_integer
 from cacheservice.node.operations import (
     ABSENCE,
     CHECK,
@@ -688,7 +688,7 @@ class Shard:
         expires, _, _ = self.expiry_times(operation.key, ttl_ms, 0, now)
         tags = current.tags if current else ()
         entry = Entry(
-            str(total).encode(),
+            format_integer(total),
             self._versions.next(),
             created=now,
             expires=current.expires if current and (current.expires or not ttl_ms) else expires,
