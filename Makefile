@@ -60,7 +60,7 @@ network: $(VENV)/dev .tools/done ## Run the tests with network faults and pods (
 	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
 alone: $(VENV)/dev .tools/done ## Run the tests that need an otherwise idle machine (needs root)
 	$(PYTEST) 0 -m alone $(call marked,alone)
-simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (half an hour; SEEDS=500 for more)
+simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (half an hour; SEEDS=500 for 2,500)
 	SEEDS=$(or $(SEEDS),200) $(PYTEST) 2 -m simulation --timeout 1200 tests/simulation
 faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (45 minutes; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults $(SCENARIOS) $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) \
