@@ -53,6 +53,7 @@ class Invalidation:
     live_until: float = 0
     """The time at which all attempts without a response have expired."""
     is_paused: bool = False
+    """Whether new attempts fail without being sent; see `FailedInvalidations.paused`."""
 
     async def send(self, node: NodeStubs, timeout: float) -> Any:
         """Makes an attempt, and records its outcome."""
@@ -84,7 +85,7 @@ class Invalidation:
         return keys.by_default or any(name.startswith(self.prefix) for name in keys.exceptions)
 
     async def before_retry(self, nodes: Nodes, topology: Topology | None) -> None:
-        """Lets a lost attempt expire if protected keys are at stake. It could outbid the retry's fence."""
+        """With protected keys, lets a lost attempt expire: it could choose a version above the retry's."""
         if topology is None and self.time() < self.live_until:
             with suppress(CacheServiceError):
                 topology = await nodes.topology(self.live_until - self.time())
@@ -120,7 +121,10 @@ class FailedInvalidations:
 
     @asynccontextmanager
     async def paused(self, timeout: float) -> AsyncIterator[None]:
-        """Lets the attempts in flight end, as before a fork. Writes would wait for a cut one to expire."""
+        """Waits for the attempts in flight, and starts no others while the block closes the connections.
+
+        If a fork cut an attempt off instead, later writes would have to wait for its expiry.
+        """
         failed = list(self._failed)
         for each in failed:
             each.is_paused = True

@@ -51,7 +51,7 @@ from cacheservice.node.outbox.recorder import Recorder
 from cacheservice.node.replication.replicator import Acks, Replicator
 from cacheservice.node.shard import transactions
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes
-from cacheservice.node.shard.completions import is_verdict
+from cacheservice.node.shard.completions import is_definite_failure
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.response_size import (
@@ -294,7 +294,7 @@ class Primary:
         if isinstance(result, GetResult):
             return result.lease is not None and self._ownership.needs_replication
         if isinstance(result, CacheServiceError):
-            return is_verdict(result) and is_read_modify_write(operation)
+            return is_definite_failure(result) and is_read_modify_write(operation)
         if isinstance(operation, (Renew, Release, Set, WriteCollection)) and operation.lease_token:
             return self._ownership.needs_replication
         return is_read_modify_write(operation)

@@ -145,7 +145,7 @@ class Router:
             isinstance(operation, Write)
             and operation.first_sent_at is not None
             and isinstance(result, CacheServiceError)
-            and _hides_attempt(budget, operation, result)
+            and _implies_not_executed(budget, operation, result)
             and not isinstance(result, (OutcomeUnknown, TooFewReplicas))
             and not self._shard.is_repeatable(operation)
         ):
@@ -160,7 +160,7 @@ class Router:
             self.stats.failovers += count
 
 
-def _hides_attempt(budget: RequestBudget, operation: Operation, error: CacheServiceError) -> bool:
+def _implies_not_executed(budget: RequestBudget, operation: Operation, error: CacheServiceError) -> bool:
     """Whether the caller would conclude from this error that no attempt was executed."""
     if isinstance(error, (AnswerTooLarge, Postponed)):
         # The caller resends it. Only this node's Redis front end does so with our `first_sent_at`.

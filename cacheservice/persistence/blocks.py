@@ -347,8 +347,10 @@ class SkippedEntries:
         self.add(reason, entries - self.read - filtered)
 
     def add_refused(self, shard: Shard, changes: Sequence[Change], versions: Sequence[int]) -> None:
-        """Counts the entries that the shard rejected (their item in `versions` is 0), and oversized
-        values. A rejected durable entry is treated as evicted, so that its predecessor does not stay."""
+        """Counts the entries that the shard rejected (their item in `versions` is 0), and oversized values.
+
+        A rejected durable entry is treated as evicted, so that its predecessor does not stay.
+        """
         limit = self._max_value_bytes
         for index, change in enumerate(changes):
             key, packed = change.key, change.packed
@@ -362,7 +364,7 @@ class SkippedEntries:
                 continue
             part = _part(shard, key)
             if shard.namespaces.awaits_disk(key) and not shard.holds(key, change.version):
-                part.drop(key)  # It is counted below, and not as an eviction.
+                part.drop(key)  # First, so that `evict` only reports the key, and counts no eviction.
                 part.evict(key)
             if change.version > shard.latest_version and shard.too_far_ahead:
                 self.add(FUTURE_VERSION, 1)

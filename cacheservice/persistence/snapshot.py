@@ -230,7 +230,8 @@ class Snapshots:
     async def _adopt_modes(self, node: Node, folder: DataFolder) -> None:
         """Records `journal` and `consistency`. If they have changed, replaces the files by a snapshot first.
 
-        These settings decide where changes are recorded and how entries age, so no restore may span two.
+        These settings decide where changes are recorded and how entries age, so a restore must not mix
+        files from before and after a change.
         """
         modes, have_changed = modes_of(node.shard.namespaces), self.restorer.has_other_modes
         try:

@@ -56,7 +56,7 @@ func (c *cluster) invalidate(ctx context.Context, p pattern, rpc invalidation) (
 			return status.FromContextError(ctx.Err()).Err()
 		}
 		if err := fromStatus(status.Convert(attempt.err)); attempt.unknown && isTransient(err) && !isCutOff(err) && c.mayProtect(p.prefix) {
-			await(ctx, c.life.Done()) // Until it expires, a lost attempt could outbid the retry's fence.
+			await(ctx, c.life.Done()) // Until it expires, a lost attempt could choose a higher version than the retry.
 		}
 		removed = attempt.removed
 		return attempt.err
@@ -149,8 +149,8 @@ func (c *cluster) finish(p pattern, rpc invalidation, attempts []*invalidationAt
 	}
 }
 
-// repeat makes attempts until the outcome is known, and returns when the last one began. Slow attempts double the
-// timeout, so that a long sweep fits.
+// repeat makes attempts until the outcome is known, and returns the start time of the last one. Slow attempts double
+// the timeout, so that a long sweep fits.
 func (c *cluster) repeat(prefix string, rpc invalidation, tried []*node) time.Time {
 	defer c.loads.forgetPrefix(prefix)
 	timeout, hasWarned := max(c.timeout, minRepeatAttempt), false

@@ -43,7 +43,7 @@ class Fill(NamedTuple):
 class FillOutcome(Enum):
     STORED = auto()
     NOT_STORED = auto()
-    """Current, but an absence without a time to live."""
+    """The lease was still valid, but the loader found no value, and absences are not cached."""
     UNCONFIRMED = auto()
     """Not stored, because the node cannot tell whether the key has changed during the load."""
     OUTDATED = auto()

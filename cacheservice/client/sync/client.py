@@ -614,7 +614,7 @@ class SyncClient(Generic[Value]):
         return self._run(lambda cache: step(cache.read_through), is_wait=is_wait)
 
     def _needs_background(self) -> bool:
-        """Whether commands must pass the near cache, or follow a repeat or an abandoned write there."""
+        """Whether commands need the near cache, or must wait for a failed invalidation or abandoned write."""
         if self._has_near_cache or self._commands._failed_invalidations:
             return True
         return self._background is not None and self._background.has_abandoned

@@ -103,7 +103,7 @@ class Agreement:
         self.missing_seeds: Callable[[Collection[str], Evidence], Awaitable[list[str]]] = _no_seeds
         """Given the nodes that have responded, returns the seeds that fail to give the evidence."""
         self.initial_pods: tuple[str, ...] = ()
-        """The nodes that stand in for machines that the seeds omit; see joining.py."""
+        """The nodes that a starting cluster waits for even if the seeds omit them; see joining.py."""
         self.unreachable = peers.unreachable
         """The nodes that did not respond to the last message, and for each whether its port is closed."""
         self.has_quorum = True

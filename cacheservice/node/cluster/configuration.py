@@ -340,7 +340,7 @@ class Status:
     trusts_snapshot: bool = False
     """Whether an operator has asked for the node's snapshot, so that it counts without all voters."""
     uncertain_ms: int = 0
-    """Time by which the node's restored entries have aged on the evidence of its wall clock alone."""
+    """Downtime that the node has deducted from restored entries, and that only its wall clock measured."""
     is_new: bool = False
     """Whether the process knows no committed term in which it was a member."""
 

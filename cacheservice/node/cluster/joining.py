@@ -6,8 +6,9 @@ wrong. So it may join nodes that are certain to be the only ones that serve, and
 every seed. The round that admits it gathers that evidence (`Agreement._check_seeds`).
 
 The seeds of a StatefulSet omit pods without an address, and no pod knows how many there should be.
-The initial pods stand in for them (`missing_pods`). The first one, the founder, takes part whenever a cluster
-starts, so its disk shows whether any nodes have served unseen (`Survey.may_have_served_unseen`).
+So a starting node also waits for the initial pods (`missing_pods`). The first one, the founder, takes part
+whenever a cluster starts. Its disk therefore shows whether other nodes have served while the voters were down
+(`Survey.may_have_served_unseen`).
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class Survey:
     missing_evidence: Evidence = Evidence.NONE
     """What the seeds have failed to give in this round."""
     founder: str = ""
-    """The node that stands in for machines that the seeds omit; see joining.py."""
+    """The first initial pod, which takes part in every start; "" if there is none. See joining.py."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
@@ -97,7 +97,7 @@ class Survey:
         return max(self.accepted(), key=lambda each: each.volatile.precedence, default=Configuration())
 
     def may_have_served_unseen(self) -> bool:
-        """Whether the disks of a StatefulSet fail to rule out a term without the voters."""
+        """Whether other pods may have served while the voters were down, judging by the saved votes."""
         if not self.founder:
             return False
         latest, status = self.latest(), self.statuses.get(self.founder)

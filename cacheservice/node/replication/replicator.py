@@ -367,7 +367,10 @@ class Replicator:
             self._end_round(write)
 
     def _states(self, keys: list[str]) -> list[Change]:
-        """Returns the keys' states for one message. Those without room go as CHECKs, and so in the next."""
+        """Returns the keys' states for one message.
+
+        A state that does not fit is sent as a CHECK. If the replica lacks it, the next message carries it.
+        """
         room = self._shard.max_response_bytes - sum([len(key) for key in keys])
         states: list[Change] = []
         for key in keys:

@@ -257,8 +257,8 @@ class Completions:
     def add_error(
         self, retry: KeyWrite | Transaction, key: str, error: CacheServiceError, version: int, now: int
     ) -> bytes:
-        """Records the error of a retry like a result, if it `is_verdict`. Returns the replicas' update."""
-        if not is_verdict(error) or self.result(key, retry.request_id) is not None:
+        """Records a retry's definite failure like a result. Returns the message for the replicas."""
+        if not is_definite_failure(error) or self.result(key, retry.request_id) is not None:
             return self.unchanged(key, now)
         try:
             self.admit_retry(retry, now)
@@ -318,7 +318,7 @@ class Completions:
         self._charge_if_due(history.account, now)
 
     def stored(self, key: str, version: int) -> None:
-        """Notes that the records which were just followed came with this version of the key's entry."""
+        """Records the version of the entry that came with the key's latest call of `follow`."""
         history = self.histories.get(key)
         if history is not None:
             history.written = max(history.written, version)
@@ -474,7 +474,7 @@ _pack_result: Final = _RESULT.pack
 _RATE_LIMIT: Final = Struct("<?QQ")
 _SIZE: Final = Struct("<I")
 _COLLECTION: Final = Struct("<BI")
-_VERDICTS: Final[list[type[CacheServiceError]]] = [
+_DEFINITE_FAILURES: Final[list[type[CacheServiceError]]] = [
     CollectionTooLarge,
     CounterOverflow,
     EntryTooLarge,
@@ -484,12 +484,12 @@ _VERDICTS: Final[list[type[CacheServiceError]]] = [
     NotACounter,
     WrongKind,
 ]
-_VERDICT_BY_REASON: Final = {verdict.reason: verdict for verdict in _VERDICTS}
+_FAILURE_BY_REASON: Final = {error.reason: error for error in _DEFINITE_FAILURES}
 
 
-def is_verdict(error: CacheServiceError) -> bool:
+def is_definite_failure(error: CacheServiceError) -> bool:
     """Whether an error may depend on the entries, and tells the caller that its write has no effect."""
-    return error.reason in _VERDICT_BY_REASON
+    return error.reason in _FAILURE_BY_REASON
 
 
 def pack_result(result: Success) -> bytes:
@@ -532,9 +532,10 @@ def unpack_result(operation: Write, packed: bytes) -> Success:
     if kind == _UNKNOWN:
         raise OutcomeUnknown("another attempt of this write came first, and its result is lost")
     kind = kind.lower()
-    if kind == b"e" and not isinstance(operation, Delete):  # Deletions cannot fail, so this would revoke.
+    # A deletion never records an error. One that finds an error is the revocation of another write.
+    if kind == b"e" and not isinstance(operation, Delete):
         reason, message, metadata = json.loads(packed[_RESULT.size :])
-        raise _VERDICT_BY_REASON[reason](message, **metadata)
+        raise _FAILURE_BY_REASON[reason](message, **metadata)
     if kind == b"i" and isinstance(operation, Increment):
         return IncrementResult(number, version)
     if kind == b"s" and isinstance(operation, Set):

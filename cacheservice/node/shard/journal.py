@@ -118,7 +118,7 @@ class Journal:
             self.dropped(key, 0)
 
     def record_time(self) -> None:
-        """Forces a commit. It has the time, so the entries that have expired stay so after a restart."""
+        """Forces a commit, whose clock reading keeps expired entries from returning after a restart."""
         self._pending.needs_time = True
 
     def keep_together(self, keys: Sequence[str]) -> None:

@@ -179,6 +179,7 @@ class Fence(NamedTuple):
 
 
 def fence_bytes(fence: Fence) -> int:
+    """Returns the memory that a fence is charged in a table or backlog."""
     return FENCE_BYTES + text_bytes(fence.pattern)
 
 

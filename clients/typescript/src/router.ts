@@ -117,7 +117,7 @@ export class Router implements Listener {
       call.maybeExecuted ||= call.effect === Effect.Idempotent;
     }
     if (isOutage(error)) call.error = error;
-    // Until it expires, a lost attempt could outbid the retry's fence.
+    // Until it expires, a lost attempt could choose a higher version than the retry.
     if (call.mayHaveFence && this.cluster.mayProtect(call.key)) call.pausedUntil = call.lostUntil;
     this.#route(call, performance.now());
   }
