@@ -119,7 +119,7 @@ class AdminServiceServicer(object):
 
     def Flush(self, request, context):
         """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
-        unless the request has the cluster's id.
+        unless the request has the cluster's id. Otherwise it fails like CacheService.InvalidateTag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,7 +49,7 @@ class AdminServiceStub:
     """Writes the node's entries to its snapshot folder. Idempotent."""
     Flush: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]
     """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
-    unless the request has the cluster's id.
+    unless the request has the cluster's id. Otherwise it fails like CacheService.InvalidateTag.
     """
     Relay: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]
     """Passes a request on to another member and returns its response or its error, for callers that reach only one
@@ -80,7 +80,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Writes the node's entries to its snapshot folder. Idempotent."""
     Flush: _aio.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]  # type: ignore[assignment]
     """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
-    unless the request has the cluster's id.
+    unless the request has the cluster's id. Otherwise it fails like CacheService.InvalidateTag.
     """
     Relay: _aio.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]  # type: ignore[assignment]
     """Passes a request on to another member and returns its response or its error, for callers that reach only one
@@ -144,7 +144,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.FlushResponse, _abc.Awaitable[_admin_pb2.FlushResponse]]:
         """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
-        unless the request has the cluster's id.
+        unless the request has the cluster's id. Otherwise it fails like CacheService.InvalidateTag.
         """
 
     @_abc_1.abstractmethod

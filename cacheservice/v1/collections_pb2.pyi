@@ -1762,7 +1762,9 @@ class SetCombineRequest(_message.Message):
     """Maximum number of members, up to 10,000; 0 means 10,000."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """1 to 100 keys with the same hash tag, so that one node has them all."""
+        """1 to 100 keys with the same hash tag, so that one node has them all. Their namespaces must have the same
+        consistency and journal.
+        """
 
     def __init__(
         self,
@@ -2065,7 +2067,8 @@ class Attempt(_message.Message):
     gets the original response. Nodes keep responses for a minute, as far as their memory for them allows.
 
     A first attempt that fails, or whose condition does not hold, is evaluated again. So is an unconditional Set,
-    Delete or Touch outside strict namespaces. Writes with a lease_token ignore this message.
+    Delete or Touch outside strict namespaces. Writes with a lease_token ignore this message. If a retry fails because
+    of the entry, as with WRONG_KIND, attempts that arrive later get the same error.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

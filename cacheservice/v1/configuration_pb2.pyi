@@ -537,7 +537,7 @@ class NodeStatus(_message.Message):
     is_new: _builtins.bool
     """True if its process knows no committed term in which it was a member."""
     uncertain_ms: _builtins.int
-    """Time by which its restored entries have aged on the evidence of its wall clock alone."""
+    """Downtime that it has deducted from restored entries, and that only its wall clock measured."""
     @_builtins.property
     def place(self) -> Global___RingPlace:
         """The place that it asks for; absent while it starts or leaves."""

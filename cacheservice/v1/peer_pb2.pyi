@@ -1124,6 +1124,7 @@ class ReplicateResponse(_message.Message):
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The receiver's version of each key afterwards. A higher version than the one sent is that of a later
         write. 0 if the entry could not be stored, for instance because it is larger than the store.
+        1 if it needs journal = "write" and is not on the disk, which fails the write.
         """
 
     def __init__(

@@ -3457,7 +3457,8 @@ func (x *SetMembersResponse) GetRingEpoch() uint64 {
 // Sets to combine.
 type SetCombineRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 100 keys with the same hash tag, so that one node has them all.
+	// 1 to 100 keys with the same hash tag, so that one node has them all. Their namespaces must have the same
+	// consistency and journal.
 	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Union or intersection.
 	Combination SetCombination `protobuf:"varint,2,opt,name=combination,proto3,enum=cacheservice.v1.SetCombination" json:"combination,omitempty"`
@@ -4279,7 +4280,8 @@ func (*CollectionResult_SetCombine) isCollectionResult_Result() {}
 // gets the original response. Nodes keep responses for a minute, as far as their memory for them allows.
 //
 // A first attempt that fails, or whose condition does not hold, is evaluated again. So is an unconditional Set,
-// Delete or Touch outside strict namespaces. Writes with a lease_token ignore this message.
+// Delete or Touch outside strict namespaces. Writes with a lease_token ignore this message. If a retry fails because
+// of the entry, as with WRONG_KIND, attempts that arrive later get the same error.
 type Attempt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A random number that is the same in all attempts; 0 for none. Only its low 62 bits count.
