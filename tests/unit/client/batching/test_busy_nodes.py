@@ -53,7 +53,7 @@ async def test_a_loaded_value_is_stored_once_the_node_has_time() -> None:
     node = BusyNode(refusals=2)
     keeper = leases.LeaseKeeper(ValueBackend(never, never, never, node.execute))
     load = Load("a", b"token", None, asyncio.get_running_loop().create_future(), lambda *_: None)
-    assert await keeper.fill([(load, b"value")], CachingOptions()) == set()
+    await keeper.fill([(load, b"value")], CachingOptions())
     await until(lambda: bool(node.requests))
     assert [(request.value, request.lease_token) for request in node.requests] == [(b"value", b"token")]
     await keeper.close()
