@@ -186,9 +186,10 @@ def _read_and_expire(db: Database, name: bytes, names: list[bytes], expires: int
     found, fields = _open(db, name), [sought(field) for field in names]
     values = {field: value for field, (value, _) in found.get(fields).items()}
     if expires is not None:
-        db.edit(name, found.set({field: (value, expires) for field, value in values.items()})[0])
         if expires <= db.wall_ms:
+            db.edit(name, found.remove(fields)[0])
             return [values.pop(field, None) for field in fields]
+        db.edit(name, found.set({field: (value, expires) for field, value in values.items()})[0])
     db.keyspace.check_size(sum([len(values.get(field, b"")) for field in fields]))
     return [values.get(field) for field in fields]
 
@@ -250,6 +251,7 @@ def _expire(db: Database, name: bytes, names: list[bytes], expires: int, conditi
     for field in fields:
         value, current = stored.get(field, (b"", 0))
         if current <= db.wall_ms:
+            stored[field] = b"", 0  # An expired field is removed, because the clock may step back.
             outcomes.append(_NO_FIELD)
         elif may_expire(conditions, 0 if current == NEVER else current, expires):
             stored[field] = value, expires

@@ -145,6 +145,8 @@ def memory(db: Database, args: list[bytes]) -> Reply:
 def expire(db: Database, args: list[bytes]) -> Reply:
     conditions = expiry_conditions(args[3:])
     ttl_ms = time_to_live(db, args[0], EXPIRY_UNITS[args[0].lower()], integer(args[2]))
+    if ttl_ms <= 0 and not conditions:
+        return int(db.delete(args[1]))  # Like DEL, it also removes a hash whose fields have all expired.
     if not db.kind(args[1]) or not may_expire(conditions, db.ttl_ms(args[1]), ttl_ms):
         return 0
     if ttl_ms > 0:

@@ -120,3 +120,15 @@ def test_repeated_arguments_cannot_multiply_replies_or_work(run: Node) -> None:
     assert "max_message_bytes" in run("HRANDFIELD h -50 WITHVALUES")
     assert "at most 200000" in run("SUNION" + " s" * 1_001)
     assert "at most 200000" in run("ZINTER 1001" + " s" * 1_001)
+
+
+@pytest.mark.parametrize(
+    "deletion",
+    ["HGETDEL k FIELDS 1 f", "HEXPIRE k 0 FIELDS 1 f", "HGETEX k PXAT 1 FIELDS 1 f", "EXPIRE k 0"],
+)
+def test_a_field_deleted_after_its_expiry_stays_deleted(run: Node, deletion: str) -> None:
+    assert run("HSETEX k EX 10 FIELDS 1 f old") == 1
+    run.clock.jump_wall(20_000)
+    run(deletion)
+    run.clock.jump_wall(-20_000)
+    assert run("HGET k f") is None
