@@ -5,6 +5,8 @@ Everything at or below node/ takes a Clock, so that a whole cluster can run in v
 
 from __future__ import annotations
 
+import sys
+import time
 from pathlib import Path
 from time import monotonic_ns, time_ns
 from typing import Final, Protocol
@@ -60,12 +62,16 @@ class SystemClock:
 
 
 def uptime() -> tuple[str, int]:
-    """Returns the id of this boot of the machine, "" if it is unknown, and the milliseconds since then."""
+    """Returns the id of this boot of the machine, "" if it is unknown, and the milliseconds since then.
+
+    Unlike `now_ms`, these include the time for which the machine was suspended.
+    """
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_bytes().decode().strip()
     except OSError:
         boot_id = ""
-    return boot_id, monotonic_ns() // 1_000_000
+    uptime_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) if sys.platform == "linux" else monotonic_ns()
+    return boot_id, uptime_ns // 1_000_000
 
 
 class ManualClock:

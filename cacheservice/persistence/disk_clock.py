@@ -31,10 +31,13 @@ class Reading:
     certain_ms: int = 0
     """The part of that time which has certainly passed. Strict entries age by it."""
 
+    def is_same_boot(self, later: Reading) -> bool:
+        return bool(self.boot_id) and self.boot_id == later.boot_id and self.uptime_ms <= later.uptime_ms
+
     def time_until(self, later: Reading) -> tuple[int, int]:
         """Returns the estimated and the certain time until `later`, by the machines' clocks alone."""
         wall_ms, uptime_ms = max(0, later.wall_ms - self.wall_ms), later.uptime_ms - self.uptime_ms
-        if self.boot_id and self.boot_id == later.boot_id and uptime_ms >= 0:
+        if self.is_same_boot(later):
             # Clones of a virtual machine share their boot id, so certainty needs the wall clock to agree.
             return uptime_ms, min(uptime_ms, wall_ms)
         return wall_ms, 0
@@ -54,10 +57,12 @@ class DiskClock:
     def __init__(
         self, clock: Clock, uptime: Uptime, files: Sequence[FileTime] = (), saved: Reading | None = None
     ) -> None:
-        """`files` are those to restore, oldest first. `saved` is from the last start or orderly stop."""
+        """`files` are those to restore, oldest first. `saved` is `Manifest.clock`."""
+        self._clock, self._uptime = clock, uptime
+        booted = uptime()  # First, because it reads a file.
         wall_ms, self._started_at = clock.wall_ms(), clock.now_ms()
-        start = Reading(wall_ms, wall_ms, *uptime())
-        self._start = later = _continued(files[-1], saved, start) if files else start
+        start = Reading(wall_ms, wall_ms, *booted)
+        self._start = later = _continued(files, saved, start) if files else start
         self.file_times: list[SnapshotTime] = []
         """The start time of each file, with the shifts that convert its timestamps to `clock`."""
         age = certain_age = 0
@@ -76,23 +81,27 @@ class DiskClock:
         return replace(
             start,
             wall_ms=time.wall_ms,
-            uptime_ms=start.uptime_ms + passed,
+            uptime_ms=self._uptime()[1] - (self._clock.now_ms() - time.now_ms),
             estimated_ms=start.estimated_ms + passed,
             certain_ms=start.certain_ms + passed,
         )
 
 
-def _continued(newest: FileTime, saved: Reading | None, now: Reading) -> Reading:
+def _continued(files: Sequence[FileTime], saved: Reading | None, now: Reading) -> Reading:
     """Returns `now` on the clock of the newest file."""
-    last = begun = newest.reading
+    _, begun, duration_ms = files[-1]
+    readings = [file.reading for file in files if file.reading.origin == begun.origin]
     if saved is not None and saved.origin == begun.origin and saved.estimated_ms >= begun.estimated_ms:
-        last = saved
-    estimated, certain = last.time_until(now)
+        readings.append(saved)
+    last = readings[-1]
+    # A reading whose wall clock was behind overstates the outage, so the lowest estimate counts.
+    witnesses = [last] if last.is_same_boot(now) else readings
+    estimated_ms = min(each.estimated_ms + each.time_until(now)[0] for each in witnesses)
     return replace(
         now,
         origin=last.origin,
-        estimated_ms=max(last.estimated_ms + estimated, begun.estimated_ms + newest.duration_ms),
-        certain_ms=max(last.certain_ms + certain, begun.certain_ms + newest.duration_ms),
+        estimated_ms=max(estimated_ms, last.estimated_ms, begun.estimated_ms + duration_ms),
+        certain_ms=max(last.certain_ms + last.time_until(now)[1], begun.certain_ms + duration_ms),
     )
 
 

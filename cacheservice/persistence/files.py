@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_hexdigest
 
 from cacheservice.files import create_private, stamp_of, sync_folder
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
 from cacheservice.persistence.disk_clock import DiskClock, Reading
@@ -601,12 +602,15 @@ class DataFolder:
                 is_final=False,
             )
 
-    def set_durable(self, durable: dict[str, bool], taken: SnapshotTime) -> None:
-        """Records which namespaces are durable. If one was not before, marks the journal as incomplete."""
+    def has_new_durable(self, namespaces: Namespaces) -> bool:
+        """Whether a namespace is durable now, but was not when the files were written."""
+        durable = _durable(namespaces)
         before = self.manifest.content.durable or durable
-        is_new = any(
-            durable.get(name, durable[""]) > before.get(name, before[""]) for name in durable | before
-        )
+        return any(durable.get(name, durable[""]) > before.get(name, before[""]) for name in durable | before)
+
+    def set_durable(self, namespaces: Namespaces, taken: SnapshotTime) -> None:
+        """Records which namespaces are durable. If one was not before, marks the journal as incomplete."""
+        durable, is_new = _durable(namespaces), self.has_new_durable(namespaces)
         if durable != self.manifest.content.durable and (not is_new or self.mark_gap(taken)):
             with suppress(OSError):  # The next update includes it.
                 self.manifest.update(durable=durable)
@@ -800,6 +804,10 @@ class DataFolder:
                 if min(left, shutil.disk_usage(self._path).free) >= size:
                     return
                 self.inventory.remove_before(number_of(following))
+
+
+def _durable(namespaces: Namespaces) -> dict[str, bool]:
+    return {name: namespaces.awaits_disk(f"{name}:") for name in ("", *namespaces.by_name)}
 
 
 def _size_of(paths: Iterable[Path | None]) -> int:

@@ -376,11 +376,8 @@ class JournalHeader(BaseModel):
     """Creation time of the journal file, in milliseconds since 1970."""
     now_ms: NonNegativeInt
     """Creation time of the journal file on the monotonic clock that the entries' timestamps use."""
-    boot_id: str = ""
-    uptime_ms: NonNegativeInt = 0
-    """The result of `uptime` when the file was created, which earlier builds wrote instead of `clock`."""
     clock: Reading | None = None
-    """Creation time of the journal file on the folder's clock."""
+    """Creation time of the journal file on the folder's clock; None in files of earlier builds."""
     starts_over: bool
     """Whether the node started without restoring its earlier files, which voids their journaled entries."""
 
@@ -466,7 +463,7 @@ class JournalReader:
     def time(self) -> FileTime:
         """Returns the journal's creation time and, once `damage` has scanned it, its duration."""
         header = self.header
-        reading = header.clock or Reading(header.wall_ms, header.wall_ms, header.boot_id, header.uptime_ms)
+        reading = header.clock or Reading(header.wall_ms, header.wall_ms)
         last = int(ZstdDecompressor().decompress(self._last_clock)) if self._last_clock else header.now_ms
         return FileTime(header.taken, reading, last - header.now_ms)
 

@@ -26,7 +26,7 @@ STUCK_SECONDS = 5.0
 """Time after which a hanging disk write counts as failed."""
 RETRY_SECONDS = 1.0
 CLOCK_STEP_MS = 1_000
-"""Step of the wall clock that starts a new file. After a power cut, its header dates the outage."""
+"""Step of the wall clock at which the time is saved, or a restore would take the step for an outage."""
 
 
 @dataclass(slots=True)
@@ -77,8 +77,8 @@ class JournalFlusher:
         self._flushing = asyncio.Lock()
         self._committing: asyncio.Task[None] | None = None
         self._retry_at = 0.0
-        self._wall_offset_ms = 0
-        """Lead of the wall clock over the monotonic one when the current file was begun."""
+        self._wall_offset_ms = clock.wall_ms() - clock.now_ms()
+        """Lead of the wall clock over the monotonic one when the time was last saved."""
         self._number = 0
         """Number of the latest journal file. Files are replayed in the order of their numbers."""
         self._listed: JournalWriter | None = None
@@ -136,7 +136,7 @@ class JournalFlusher:
         is_due = self._journal.failure and asyncio.get_running_loop().time() >= self._retry_at
         if self._journal.failure and not is_due:
             self._drop(records)
-        elif not (records.size or records.needs_time or is_due):
+        elif not (records.size or records.needs_time or is_due or self._has_clock_stepped()):
             records.settle()
         else:
             committing = self._committing = asyncio.create_task(self._commit(records))
@@ -169,9 +169,15 @@ class JournalFlusher:
     async def _mark_gap(self) -> bool:
         return await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))
 
+    def _has_clock_stepped(self) -> bool:
+        return abs(self._clock.wall_ms() - self._clock.now_ms() - self._wall_offset_ms) >= CLOCK_STEP_MS
+
     async def _append(self, records: PendingRecords) -> None:
-        step_ms = self._clock.wall_ms() - self._clock.now_ms() - self._wall_offset_ms
-        if self._writer is not None and abs(step_ms) < CLOCK_STEP_MS:
+        if self._has_clock_stepped():
+            now = SnapshotTime.of(self._clock)
+            await run_in(self._thread, partial(self._folder.save_time, now))
+            self._wall_offset_ms = now.wall_ms - now.now_ms
+        if self._writer is not None:
             try:
                 await self._write(self._writer, records)
             except VolumeFull:
@@ -213,7 +219,6 @@ class JournalFlusher:
             # Runs entirely in the thread, so that cancelling the snapshot cannot interrupt the switch.
             begun = self._folder.begin_journal(taken, snapshot)
             before, self._writer, self._number = self._writer, begun, number_of(begun.path)
-            self._wall_offset_ms = taken.wall_ms - taken.now_ms
             if before is not None:
                 before.end()
 

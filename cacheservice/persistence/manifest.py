@@ -45,9 +45,9 @@ class Manifest(BaseModel):
     durable: dict[str, bool] = {}
     """Whether writes wait for the journal, by namespace; "" stands for all other keys."""
     modes: dict[str, tuple[JournalMode, bool]] = {}
-    """The `modes_of` the last process that served. `durable` also counts one that failed to start."""
+    """The `modes_of` the files. It changes after the first snapshot with new settings, `durable` before."""
     clock: Reading | None = None
-    """The folder's clock at the last start or orderly stop."""
+    """The folder's clock at the last start, orderly stop or step of the wall clock."""
 
     def written_under(self, current: Namespaces) -> Namespaces:
         """Returns the `journal` and `is_strict` with which the files were written; `current` if unknown."""

@@ -466,12 +466,9 @@ class Restorer:
             )
 
     async def _check_gap(self, node: Node, folder: DataFolder) -> bool:
-        """Records which namespaces are durable now, and returns whether the files may lack their writes."""
-        namespaces = node.shard.namespaces
-        durable = {name: namespaces.awaits_disk(f"{name}:") for name in ("", *namespaces.by_name)}
-        await in_thread(folder.set_durable, durable, SnapshotTime.of(self._clock))
+        """Whether the files may lack writes of the namespaces that are durable now."""
         try:
-            return await in_thread(folder.has_gap)
+            return folder.has_new_durable(node.shard.namespaces) or await in_thread(folder.has_gap)
         except OSError as error:
             raise startup_error({"its folder": reason_of(error)}) from None
 

@@ -237,6 +237,7 @@ class Snapshots:
         try:
             if have_changed:
                 await self._write(node, folder)
+            await in_thread(folder.set_durable, node.shard.namespaces, SnapshotTime.of(self._clock))
             if modes != folder.manifest.content.modes:
                 await in_thread(folder.manifest.update, modes=modes)
         except OSError as error:
@@ -426,6 +427,8 @@ class Snapshots:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
+                # No earlier, so that a node which fails to start with new settings can go back.
+                await in_thread(folder.set_durable, node.shard.namespaces, taken)
                 path, footer = await in_thread(
                     folder.complete, writer, taken, hours, dictionaries.values(), version
                 )

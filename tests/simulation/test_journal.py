@@ -201,6 +201,13 @@ class Counters:
         return count
 
 
+def step_a_clock(world: World, name: str, random: Random) -> None:
+    """Sets a machine's wall clock right or wrong, whether its node runs or not."""
+    world.clock_steps_ms[name] = random.choice((0, 5_000, -5_000, HOUR_MS, -HOUR_MS))
+    if name in world.nodes:
+        world.nodes[name].clock.skew_ms = world.clock_steps_ms[name]
+
+
 async def stops_and_crashes(seed: int) -> None:
     random = Random(seed)
     counters = Counters(seed, random.randint(3, 5))
@@ -215,6 +222,7 @@ async def stops_and_crashes(seed: int) -> None:
         if loses_disk:
             world.disks.lose(name)
         await asyncio.sleep(random.choice((0.1, 2, 10, 20)))
+        step_a_clock(world, random.choice(names), random)
         world.start(name)
 
     try:
@@ -252,6 +260,7 @@ async def random_walk(seed: int) -> None:
         await world.until_whole(30)
         served = await counters.increment()
         for name in random.choices(names, k=12):
+            step_a_clock(world, random.choice(names), random)
             if name not in world.nodes:
                 world.start(name)
             elif world.nodes[name].is_open and random.random() < 0.3:

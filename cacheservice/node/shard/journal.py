@@ -20,6 +20,8 @@ MAX_PENDING_BYTES: Final = 32 << 20
 """Size of the pending records above which every journaled write waits for the disk."""
 RECORD_BYTES: Final = 100
 """Approximate size of a record without its value, in bytes."""
+MAX_MISSED_KEYS: Final = 1_000
+"""Number of recorded absences that are remembered, so that polling an empty queue needs no disk."""
 NOT_DURABLE: Final = 1
 """Takes the place of a version in a node's response if the change had to be on its disk, and is not."""
 
@@ -85,11 +87,13 @@ class Journal:
         self._namespaces = namespaces
         self._pending = PendingRecords()
         self._writing = PendingRecords()
+        self._missed: set[str] = set()
 
     def wrote(self, key: str, packed: bytes) -> None:
         """Records an entry, if its namespace has a journal."""
         mode = self._namespaces.of(key).journal
         if mode:
+            self._missed.discard(key)
             self._pending.entries[key] = packed
             self._account(mode, len(packed))
 
@@ -97,6 +101,7 @@ class Journal:
         """Records that the key was removed at that version, if its namespace has a journal."""
         mode = self._namespaces.of(key).journal
         if mode:
+            self._missed.discard(key)
             self._pending.removals[key] = version
             self._account(mode, 0)
 
@@ -114,7 +119,10 @@ class Journal:
         Writes, hints and handoffs see only the entries in memory. One that was evicted or has expired would
         miss them, and so must not return from the disk.
         """
-        if self._namespaces.awaits_disk(key):
+        if key not in self._missed and self._namespaces.awaits_disk(key):
+            if len(self._missed) >= MAX_MISSED_KEYS:
+                self._missed.clear()
+            self._missed.add(key)
             self.dropped(key, 0)
 
     def record_time(self) -> None:
@@ -143,6 +151,8 @@ class Journal:
 
     def take(self) -> PendingRecords:
         """Removes and returns the pending records. The caller must write them and call their `settle`."""
+        if self.failure or not self._writing.is_durable:
+            self._missed.clear()
         records, self._pending = self._pending, PendingRecords()
         self._writing = records
         self.sync_requested.clear()

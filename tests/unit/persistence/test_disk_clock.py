@@ -13,6 +13,8 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import ABSENCE, Change, Get, Set
+from cacheservice.persistence.blocks import SnapshotTime
+from cacheservice.persistence.disk_clock import DiskClock, FileTime
 from cacheservice.persistence.files import DataFolder
 from tests.unit.persistence.lives import Life, life
 
@@ -122,6 +124,56 @@ async def test_a_clock_that_was_corrected_before_a_power_cut_expires_nothing(mac
         await save(process, has_snapshot=False)
     machine.reboot(5_000)
     assert await machine.ttl_ms("write") == 25_000
+
+
+@pytest.mark.parametrize("mode", ["none", "write"])
+async def test_a_boot_with_a_clock_that_was_behind_expires_nothing(machine: Machine, mode: str) -> None:
+    async with machine.process(mode) as process:
+        await save(process)
+    machine.reboot(-HOUR_MS)
+    assert await machine.ttl_ms(mode) == 30_000
+    machine.reboot(HOUR_MS + 5_000)
+    assert await machine.ttl_ms(mode) == 25_000
+
+
+async def test_an_idle_journal_saves_steps_without_new_files(machine: Machine, tmp_path: Path) -> None:
+    async with machine.process("write", is_killed=True) as process:
+        await save(process, has_snapshot=False)
+        machine.clock.jump_wall(HOUR_MS)
+        await process.set("other")
+        machine.clock.jump_wall(HOUR_MS)
+        await process.flush()
+    assert len(list(tmp_path.rglob("*.journal"))) == 1  # noqa: ASYNC240
+    machine.reboot(5_000)
+    assert await machine.ttl_ms("write") == 25_000
+
+
+def test_a_suspend_ages_only_the_files_from_before_it() -> None:
+    clock = ManualClock()
+
+    def uptime() -> tuple[str, int]:
+        return "boot", clock.wall_ms()
+
+    running = DiskClock(clock, uptime)
+    clock.jump_wall(HOUR_MS)
+    taken = SnapshotTime.of(clock)
+    file = FileTime(taken, running.at(taken))
+    clock.jump_wall(5_000)
+    assert DiskClock(clock, uptime, [file]).file_times[0].shift == -5_000
+
+
+async def test_an_absence_is_written_again_only_after_a_write_or_a_failure(machine: Machine) -> None:
+    async with machine.process("write") as process:
+        shard = process.node.shard
+        assert shard.journal is not None
+        for _ in range(2):
+            await save(process, has_snapshot=False)
+            machine.clock.advance(31_000)
+            for needs_sync, failure in ((True, "no space left"), (True, ""), (False, "")):
+                shard.confirmation("key")
+                assert shard.journal.needs_sync(["key"]) == needs_sync
+                shard.journal.take().settle(failure)
+                await process.flush()
 
 
 @pytest.mark.parametrize("mode", ["write", "strict"])

@@ -178,18 +178,24 @@ async def test_a_change_of_the_journal_mode_brings_nothing_back(data: Path, mode
     assert await restored(data, restarted) == await restored(data, restarted) == KEYS[1:]
 
 
-async def test_a_change_of_the_journal_mode_needs_a_snapshot(data: Path) -> None:
+@pytest.mark.parametrize(("saved", "refused"), [("second", "write"), ("write", "none")])
+async def test_a_change_of_the_journal_mode_needs_a_snapshot(data: Path, saved: str, refused: str) -> None:
     def fail(*_: object) -> None:
         raise OSError("no space left")
 
-    async with killed(data, "second") as node:
+    async with killed(data, saved) as node:
         await save_keys(node)
         CHANGES["deleted"](node.node.shard)
+        if saved == "write":
+            await node.flush()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(DataFolder, "add", fail)
         with pytest.raises(UnusableFiles, match="journal or consistency has changed"):
-            await restored(data, "write")
-    assert await restored(data, "write") == KEYS[1:]
+            await restored(data, refused)
+    for _ in range(2):
+        async with killed(data, "write") as node:
+            assert node.held() == KEYS[1:]
+            assert node.node.agreement.has_journal_gap == (saved != "write")
 
 
 async def test_a_folder_renamed_after_a_power_cut_is_no_backup(
