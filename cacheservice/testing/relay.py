@@ -34,6 +34,7 @@ class Relay:
         self.holds_at: bytes | None = None
         """The next data that contains this waits for `release`, with all that follows on its connection."""
         self.is_holding = False
+        self.held_data = b""
         self._released = asyncio.Event()
         self._times_forgotten = 0
         self._serving: set[asyncio.Task[None]] = set()
@@ -90,7 +91,7 @@ class Relay:
                 self.cut_data.append(data)
                 break
             if self.holds_at is not None and self.holds_at in data:
-                self.holds_at, self.is_holding = None, True
+                self.holds_at, self.is_holding, self.held_data = None, True, data
                 self._released.clear()
                 await self._released.wait()
             is_lost = is_lost or self.swallows or times_forgotten != self._times_forgotten

@@ -164,7 +164,7 @@ class Background:
     """Runs calls of many threads on one event loop. Calls that arrive while it is busy start together."""
 
     def __init__(self, client: Client[Any], previous: Background | None = None) -> None:
-        """Takes over the loads that this process's threads began with `previous`."""
+        """Takes over the loads and abandoned writes that this process's threads began with `previous`."""
         refuse_eventlet()
         self._client = client
         self._process = os.getpid()
@@ -194,7 +194,10 @@ class Background:
         self._last: tuple[ThreadCall[Any], asyncio.Task[Any]] | None = None
         """A call that gets its result once the event loop has paused, so that it can join the thread."""
         self._closing: asyncio.Task[None] | None = None
+        self._carried = AbandonedWrites()
+        """The abandoned writes on connections that were closed for a fork."""
         if previous is not None and previous._process == self._process:
+            self._carried.update(previous._carried)
             for flight, loads in zip(flights, previous._loads, strict=True):
                 flight.take_over(list(loads.values()), self._loop)
         if self._must_go_on():
@@ -211,10 +214,10 @@ class Background:
     @property
     def has_abandoned(self) -> bool:
         """Whether a write may still be executed although its caller has given up. Thread-safe."""
-        if not (self._waiting or self._running.locked()) or self._process != os.getpid():
+        if not (self._waiting or self._running.locked() or self._carried) or self._process != os.getpid():
             return False
         calls = [*self._waiting, *self._in_flight.values()]
-        return any(call.is_given_up for call in calls) or self._has_abandoned_writes()
+        return any(call.is_given_up for call in calls) or self._has_abandoned_writes() or bool(self._carried)
 
     @property
     def outlives_callers(self) -> bool:
@@ -354,8 +357,10 @@ class Background:
     def _start(self, call: ThreadCall[Any]) -> asyncio.Task[Any]:
         try:
             self._client._start_repeats()  # Its thread may have added one just now.
-            if call.abandoned:
-                self._client._router().take_over(call.abandoned)
+            if self._carried:
+                self._carried.expire(self._loop.time())
+            for abandoned in filter(None, (call.abandoned, self._carried)):
+                self._client._router().take_over(abandoned)
             return self._loop.create_task(call.start(self._client), context=call.context)
         except BaseException as error:
             # The caller has passed wrong arguments, or a function that is not async.
@@ -413,6 +418,9 @@ class Background:
         if self._in_flight:
             await asyncio.wait(self._in_flight)
         async with self._client._failed_invalidations.paused(self._client.timeout):
+            if (router := self._client._opened) is not None:
+                router.abandoned.update(self._carried)
+                self._carried = router.abandoned  # Closing adds the writes that are still in flight.
             await self._client.close()
         if others := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in others:
