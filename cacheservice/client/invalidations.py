@@ -24,6 +24,7 @@ from cacheservice.errors import (
     DeadlineExceeded,
     InvalidArgument,
     Overloaded,
+    PermissionDenied,
     Unavailable,
 )
 from cacheservice.otel import sdk
@@ -66,7 +67,7 @@ class Invalidation:
         except CallFailed as failure:
             error = from_call(*failure.status)
             may_have_begun = failure.maybe_executed and isinstance(error, _TRANSIENT)
-            outcome = error.metadata.get(INVALIDATION_KEY) if may_have_begun else REFUSED
+            outcome = error.metadata.get(INVALIDATION_KEY, None if may_have_begun else REFUSED)
             self.is_in_doubt = was_in_doubt if outcome == REFUSED else outcome != APPLIED
             if outcome or type(error) not in NO_RESPONSE:
                 self.live_until = live_until
@@ -173,8 +174,11 @@ async def _repeat(
                 sdk.count_repeat(nodes.targets[0])
         except CacheServiceError as error:
             sdk.count_repeat(nodes.targets[0], error)
-            if isinstance(error, InvalidArgument):
-                return  # The first attempt had the same arguments, but it may have had other rights.
+            if not invalidation.is_in_doubt:
+                return
+            if isinstance(error, InvalidArgument | PermissionDenied):  # The lost attempt fails alike.
+                _log.warning("the repeat of an invalidation was rejected: %s", error)
+                return
             if not (has_warned or isinstance(error, _TRANSIENT)):
                 has_warned = True
                 _log.warning("writes wait, because an invalidation cannot be repeated: %s", error)

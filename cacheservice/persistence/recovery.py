@@ -256,6 +256,7 @@ async def _store(
                         left_out.has_future_fence = True
             else:
                 changes = restored_changes(block.kind, rows, shift, taken.strict_shift, namespaces)
+                _note_tags(node, changes)
                 changes = without_expired(changes, clock.now_ms())
                 left_out.add_refused(node.shard, changes, node.replica.restore(changes))
                 left_out.read += len(rows) if block.kind == ENTRIES else 0
@@ -286,9 +287,18 @@ async def _replay(
                 for change in changes:
                     node.shard.discard(change.key, is_replaced=True)
             if block.kind != DROPPED:
+                _note_tags(node, changes)
                 changes = replay_expired(node.shard, changes, clock.now_ms())
                 left_out.add_refused(node.shard, changes, node.shard.merge_many(changes))
     return has_any
+
+
+def _note_tags(node: Node, changes: list[Change]) -> None:
+    namespaces = node.shard.namespaces
+    if namespaces.strictest_journal():
+        for change in changes:
+            if change.packed is not None and namespaces.awaits_disk(change.key):
+                node.shard.durable_tags.add(change.packed)
 
 
 def _evictions(node: Node) -> int:

@@ -132,7 +132,7 @@ class CacheServiceStub:
     confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
 
     After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED or a cancellation, it may still remove entries at any later
-    time, unless ErrorInfo has the metadata `invalidation`: "refused" (this attempt removes nothing) or "applied"
+    time, unless ErrorInfo has the metadata `invalidation`: "refused" (it removes no protected key) or "applied"
     (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
     begun after the attempt's response or deadline, has succeeded or is "applied".
     """
@@ -212,7 +212,7 @@ class CacheServiceAsyncStub(CacheServiceStub):
     confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
 
     After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED or a cancellation, it may still remove entries at any later
-    time, unless ErrorInfo has the metadata `invalidation`: "refused" (this attempt removes nothing) or "applied"
+    time, unless ErrorInfo has the metadata `invalidation`: "refused" (it removes no protected key) or "applied"
     (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
     begun after the attempt's response or deadline, has succeeded or is "applied".
     """
@@ -373,7 +373,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
 
         After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED or a cancellation, it may still remove entries at any later
-        time, unless ErrorInfo has the metadata `invalidation`: "refused" (this attempt removes nothing) or "applied"
+        time, unless ErrorInfo has the metadata `invalidation`: "refused" (it removes no protected key) or "applied"
         (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
         begun after the attempt's response or deadline, has succeeded or is "applied".
         """

@@ -1445,6 +1445,7 @@ class Fence(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     SPARES_LOCAL_FIELD_NUMBER: _builtins.int
     SPARES_COPIED_FIELD_NUMBER: _builtins.int
+    ONLY_VOLATILE_FIELD_NUMBER: _builtins.int
     tag: _builtins.str
     """Entries with this tag."""
     prefix: _builtins.str
@@ -1455,6 +1456,10 @@ class Fence(_message.Message):
     """True: it comes from another region, and spares the namespaces with regions = "local"."""
     spares_copied: _builtins.bool
     """True, with an empty prefix: it also spares those with regions = "copy"."""
+    only_volatile: _builtins.bool
+    """True, with a tag: it spares exactly the strict namespaces and those with journal = "write".
+    spares_local is then set only for nodes that do not know this field.
+    """
     def __init__(
         self,
         *,
@@ -1463,10 +1468,11 @@ class Fence(_message.Message):
         version: _builtins.int = ...,
         spares_local: _builtins.bool = ...,
         spares_copied: _builtins.bool = ...,
+        only_volatile: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "prefix", b"prefix", "tag", b"tag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "prefix", b"prefix", "spares_copied", b"spares_copied", "spares_local", b"spares_local", "tag", b"tag", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "only_volatile", b"only_volatile", "prefix", b"prefix", "spares_copied", b"spares_copied", "spares_local", b"spares_local", "tag", b"tag", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_covers: _TypeAlias = _typing.Literal["tag", "prefix"]  # noqa: Y015
     _WhichOneofArgType_covers: _TypeAlias = _typing.Literal["covers", b"covers"]  # noqa: Y015
@@ -1511,16 +1517,20 @@ class InvalidateResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REMOVED_FIELD_NUMBER: _builtins.int
+    DISK_ERROR_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """Number of removed entries of which the receiver is the primary."""
+    disk_error: _builtins.str
+    """Set if the receiver's disk fails, and may still have covered entries with journal = "write"."""
     def __init__(
         self,
         *,
         removed: _builtins.int = ...,
+        disk_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_error", b"disk_error", "removed", b"removed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

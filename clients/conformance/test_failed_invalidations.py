@@ -15,9 +15,11 @@ import pytest_asyncio
 from cacheservice.errors import (
     CacheServiceError,
     InvalidArgument,
+    NotOnDisk,
     NotReady,
     Overloaded,
     PermissionDenied,
+    Unauthenticated,
     Unavailable,
 )
 from cacheservice.testing import LocalCluster, ProcessCluster
@@ -57,7 +59,7 @@ async def fail(client: Adapter, node: Coordinator, prefix: str = "cart:") -> Non
 
 
 @pytest.mark.parametrize(
-    "error", [NotReady("no majority", invalidation="refused"), PermissionDenied("revoked")]
+    "error", [NotReady("no majority", invalidation="refused"), Unauthenticated("expired")]
 )
 async def test_writes_wait_until_a_repeat_succeeds(
     client: Adapter, node: Coordinator, error: CacheServiceError
@@ -77,8 +79,17 @@ async def test_writes_go_on_if_no_repeat_is_needed(client: Adapter, node: Coordi
         node.error = Overloaded("failed", invalidation=outcome) if outcome else Overloaded("failed")
         await fail(client, node, prefix)
         await eventually(client, "set", key="later", value=1)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [InvalidArgument("too long"), PermissionDenied("no right"), NotOnDisk("full", invalidation="applied")],
+)
+async def test_a_final_error_ends_a_repeat(
+    client: Adapter, node: Coordinator, error: CacheServiceError
+) -> None:
     await fail(client, node)
-    node.error = InvalidArgument("prefix is too long")
+    node.error = error
     await eventually(client, "set", key="later", value=1)
 
 

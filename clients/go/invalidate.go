@@ -165,8 +165,9 @@ func (c *cluster) repeat(prefix string, rpc invalidation, tried []*node) time.Ti
 		}
 		n.observeError(c.life, a.err)
 		err := fromStatus(status.Convert(a.err))
-		if err.Code == codes.InvalidArgument {
-			break // The first attempt had the same arguments, but it may have had other rights.
+		if err.Code == codes.InvalidArgument || err.Code == codes.PermissionDenied {
+			c.log.Warn("cacheservice: the repeat of an invalidation was rejected", "error", err)
+			break // The lost attempt will have failed too.
 		}
 		if !hasWarned && !isTransient(err) && !errors.Is(err, ErrOverloaded) {
 			hasWarned = true

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS
-from cacheservice.errors import Unavailable
+from cacheservice.errors import NotOnDisk, Unavailable
 from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Operation, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
@@ -17,6 +17,9 @@ from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.store import Entry
 from tests.simulation.virtual_time import run
 from tests.simulation.world import NO_NAMESPACES, World
+
+CARTS = Namespaces(NamespacePolicy(), {"cart": NamespacePolicy(journal=JournalMode.WRITE)})
+MIXED_KEYS = [f"{namespace}:{number}" for namespace in ("cart", "page") for number in range(10)]
 
 
 def simulate(
@@ -47,6 +50,11 @@ async def call(world: World, node_id: str, operation: Operation) -> Any:
             if not isinstance(result, Exception):
                 return result
             await asyncio.sleep(0.5)
+
+
+async def invalidate_tag(world: World, tag: str) -> None:
+    host = world.nodes["n1"]
+    await host.spawn(host.node.invalidations.invalidate(FenceKind.TAG, tag, 3_000))
 
 
 def key_of(world: World, *owners: str) -> str:
@@ -307,26 +315,53 @@ def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["full", "hung"])
-@pytest.mark.parametrize("node_id", ["n1", "n2"])
-def test_an_invalidation_needs_the_disk_of_every_member(fault: str, node_id: str) -> None:
+@pytest.mark.parametrize("full", [{"n1"}, {"n2"}, {"n1", "n2", "n3"}])
+def test_an_invalidation_needs_only_the_disks_that_may_have_its_entries(full: set[str]) -> None:
     async def story(world: World) -> None:
-        def invalidate(prefix: str) -> Awaitable[object]:
-            node = world.nodes["n1"]
-            return node.spawn(node.node.invalidations.invalidate(FenceKind.PREFIX, prefix, 3_000))
-
-        getattr(world.disks, fault).add(node_id)
-        for outcome in (None, "refused" if fault == "full" else None):
-            with pytest.raises(Unavailable, match=node_id) as raised:
-                await invalidate("cart:")
-            assert raised.value.metadata.get("invalidation") == outcome
-        await invalidate("page:")
-        getattr(world.disks, fault).clear()
+        for key in MIXED_KEYS:
+            await call(world, "n1", Set(key, b"old", tags=(key[:4],)))
+        world.disks.full.update(full)
+        await invalidate_tag(world, "page")
+        with pytest.raises(NotOnDisk, match=min(full)) as raised:
+            await invalidate_tag(world, "cart")
+        assert raised.value.metadata["invalidation"] == "applied"
+        assert not any(len(host.node.shard.store) for host in world.nodes.values())
+        with pytest.raises(NotOnDisk):
+            await invalidate_tag(world, "cart")
+        world.disks.full.clear()
         await asyncio.sleep(1)
-        await invalidate("cart:")
+        await invalidate_tag(world, "cart")
 
-    carts = Namespaces(NamespacePolicy(), {"cart": NamespacePolicy(journal=JournalMode.WRITE)})
-    simulate(3, story, carts, has_disks=True)
+    simulate(3, story, CARTS, has_disks=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node_id", ["n1", "n2"])
+def test_the_outcome_of_an_invalidation_is_unknown_while_a_disk_is_slow(node_id: str) -> None:
+    async def story(world: World) -> None:
+        world.disks.hung.add(node_id)
+        with pytest.raises(Unavailable, match=node_id) as raised:
+            await invalidate_tag(world, "t")
+        assert "invalidation" not in raised.value.metadata
+
+    simulate(3, story, CARTS, has_disks=True)
+
+
+@pytest.mark.slow
+def test_a_refused_tag_is_still_removed_from_volatile_entries() -> None:
+    async def story(world: World) -> None:
+        for key in MIXED_KEYS:
+            await call(world, "n1", Set(key, b"old", tags=("t",)))
+        isolate(world, "n2", "n3")
+        await asyncio.sleep(3)
+        with pytest.raises(Unavailable) as raised:
+            await invalidate_tag(world, "t")
+        assert raised.value.metadata["invalidation"] == "refused"
+        await heal(world)
+        for key in MIXED_KEYS:
+            assert bool((await call(world, "n1", Get(key))).value) == key.startswith("cart:")
+
+    simulate(5, story, CARTS, has_disks=True)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Set
 from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import Applied, Fence, FenceKind
 from tests.simulation.test_partitions import simulate
 from tests.simulation.workload import transaction
 from tests.simulation.world import SimNode, World
@@ -40,7 +40,7 @@ def overload(monkeypatch: pytest.MonkeyPatch) -> None:
         await asyncio.sleep(SWEEP_SECONDS)
         return await remove(*arguments)
 
-    async def lose_some(host: SimNode, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
+    async def lose_some(host: SimNode, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
         if len(fences) == 1 and int(fences[0].pattern[1:]) % 3 == 0:
             raise PeerUnreachable(node_id, "overloaded", maybe_executed=False)
         return await invalidate(host, node_id, fences, timeout_ms=timeout_ms)

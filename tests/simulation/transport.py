@@ -11,7 +11,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.outbox.messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
-from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.shard.tombstones import Applied, Fence
 from cacheservice.node.tasks import resolve
 from tests.simulation.network import Deadline
 
@@ -137,7 +137,7 @@ class DirectTransport:
             lambda node: node.invalidations.next_version(above, fence_within_ms, fences),
         )
 
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
+    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
         self._record("invalidate", node_id, fences)
         return await self._call(node_id, timeout_ms, lambda node: node.invalidations.apply(fences))
 

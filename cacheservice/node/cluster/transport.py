@@ -10,7 +10,7 @@ from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.outbox.messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
-from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.shard.tombstones import Applied, Fence
 
 
 class PeerUnreachable(Exception):
@@ -125,9 +125,8 @@ class Transport(Protocol):
         """
         ...
 
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
-        """Applies tag and prefix invalidations on the node; returns how many entries it removed as
-        primary."""
+    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
+        """Applies tag and prefix invalidations on the node."""
         ...
 
     async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:

@@ -18,7 +18,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.shard.tombstones import FENCE_BYTES, Fence, Fences, fence_bytes
+from cacheservice.node.shard.tombstones import FENCE_BYTES, Applied, Fence, Fences, fence_bytes
 
 FENCES_PER_REQUEST = 1_000
 RELAYED_FENCES = 16_000
@@ -95,19 +95,19 @@ class FenceSender:
         """Returns the nodes that have not caught up."""
         return [node_id for (node_id, _), backlog in self._backlogs.items() if backlog.due]
 
-    async def send(self, node_ids: list[str], fences: list[Fence], timeout_ms: int) -> dict[str, int]:
-        """Returns the nodes that have confirmed the fences, each with the number of entries that it removed.
+    async def send(self, node_ids: list[str], fences: list[Fence], timeout_ms: int) -> dict[str, Applied]:
+        """Returns the response of each node that has applied the fences.
 
         All other nodes get the fences later, even if the caller is cancelled.
         """
-        removed: dict[str, int] = {}
+        applied: dict[str, Applied] = {}
         try:
-            counts = await asyncio.gather(*(self._request(each, fences, timeout_ms) for each in node_ids))
-            removed = {each: count for each, count in zip(node_ids, counts, strict=True) if count is not None}
-            return removed
+            results = await asyncio.gather(*(self._request(each, fences, timeout_ms) for each in node_ids))
+            applied = {each: result for each, result in zip(node_ids, results, strict=True) if result}
+            return applied
         finally:
             for peer in self._backlogs:
-                if peer[0] not in removed:
+                if peer[0] not in applied:
                     self._queue(peer, fences)
 
     async def send_backlogs(self, timeout_ms: int) -> None:
@@ -135,11 +135,14 @@ class FenceSender:
     async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:
         for _ in range(0, len(backlog.fences), FENCES_PER_REQUEST):
             batch = list(islice(backlog.fences, FENCES_PER_REQUEST))
-            if node_id in self._peers.unreachable or await self._request(node_id, batch, timeout_ms) is None:
+            if node_id in self._peers.unreachable:
+                return
+            applied = await self._request(node_id, batch, timeout_ms)
+            if applied is None or applied.disk_error:
                 return
             backlog.delivered(batch)
 
-    async def _request(self, node_id: str, fences: list[Fence], timeout_ms: int) -> int | None:
+    async def _request(self, node_id: str, fences: list[Fence], timeout_ms: int) -> Applied | None:
         try:
             return await self._transport.invalidate(node_id, fences, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:

@@ -8,8 +8,8 @@ See fence_sender.py for how it reaches them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import groupby
 from math import inf
@@ -23,6 +23,7 @@ from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
     NoOwnerReachable,
+    NotOnDisk,
     NotReady,
 )
 from cacheservice.node.cluster.agreement import Agreement
@@ -35,7 +36,15 @@ from cacheservice.node.replication.fence_sender import FenceSender
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, plain_kind, spares
+from cacheservice.node.shard.tombstones import (
+    FENCE_MS,
+    Applied,
+    Fence,
+    FenceKind,
+    covered_policies,
+    plain_kind,
+    spares,
+)
 
 MAX_COORDINATED = 2_000
 """A node begins no invalidation while it coordinates this many tags and prefixes."""
@@ -151,6 +160,7 @@ class Invalidations:
         A concurrent write may survive, unless it derives from a removed entry.
         Like a write, it needs all members: raises Unavailable unless each has responded, or was excluded,
         within `timeout_ms`. Several patterns take as many calls between nodes as one.
+        Raises NotOnDisk if the entries are removed, but a failing disk may still have journaled ones.
         """
         patterns = [patterns] if isinstance(patterns, str) else list(patterns)
         prefixes = patterns if kind is FenceKind.PREFIX else [""]
@@ -169,8 +179,16 @@ class Invalidations:
     ) -> InvalidationResult:
         with before_fence():
             await self._admit(len(patterns), timeout_ms // 2)
+        give_up_at = deadline - timeout_ms // 10
         try:
-            return await self._coordinate(kind, patterns, deadline, deadline - timeout_ms // 10)
+            return await self._coordinate(kind, patterns, deadline, give_up_at)
+        except NoOwnerReachable as error:
+            # A tag may cover any key. Those that are still served must not stay stale for the others' sake.
+            is_refused = kind is FenceKind.TAG and error.metadata.get(INVALIDATION_KEY) == REFUSED
+            if is_refused and self._covered(Fence(FenceKind.VOLATILE_TAG, "", 0)):
+                with suppress(CacheServiceError):
+                    await self._coordinate(FenceKind.VOLATILE_TAG, patterns, deadline, give_up_at)
+            raise
         finally:
             self._admitted -= len(patterns)
             self._finished.set()
@@ -257,8 +275,7 @@ class Invalidations:
         await self._until_excluded(failed, max(give_up_at, announcement.closed_at), term)
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
-        removed = await sweep + sum(remote.values())
-        await self._confirm_durable(durable)
+        applied = {self._node_id: Applied(await sweep, await self._disk_error(fences, durable)), **remote}
         if any(map(self._ownership.configuration.refuses_keys, covered)):
             is_applied = is_complete and all(map(self._may_fence, covered))
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
@@ -266,12 +283,17 @@ class Invalidations:
                 "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry",
                 **({INVALIDATION_KEY: APPLIED} if is_applied else {}),
             )
+        for node_id, (_, disk_error) in applied.items():
+            if disk_error and is_complete:
+                reason = f"invalidated, but not on the disk of {node_id}: {disk_error}"
+                raise NotOnDisk(reason, **{INVALIDATION_KEY: APPLIED})
+        removed = sum(each.removed for each in applied.values())
         unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
         return InvalidationResult(removed, tuple(unreachable)), is_complete
 
     def _require_available(self, fences: list[Fence]) -> set[Guarantee]:
         """Returns the guarantees that fences of one kind cover, or raises NoOwnerReachable."""
-        distinct = fences if fences and fences[0].kind is FenceKind.PREFIX else fences[:1]
+        distinct = fences if fences and plain_kind(fences[0].kind) is FenceKind.PREFIX else fences[:1]
         covered = {guarantee for fence in distinct for guarantee in self._covered(fence)}
         if not all(map(self._may_fence, covered)):
             raise NoOwnerReachable(
@@ -315,19 +337,16 @@ class Invalidations:
 
     def next_version(self, above: int, fence_within_ms: int, fences: Sequence[Fence]) -> int:
         """Serves `Transport.next_version`. Raises NotReady if this node could not apply the fences."""
-        version, journal = self._shard.version_above(above), self._shard.journal
+        version = self._shard.version_above(above)
         if version <= above:
             raise NotReady(f"not invalidated: the clock of {self._node_id} is over ten years behind another")
-        if journal is not None and journal.failure and any(map(journal.must_sync, fences)):
-            raise NotReady(f"not invalidated, because the disk of {self._node_id} fails: {journal.failure}")
         self._shard.origins.announcements.add(fences, version, fence_within_ms)
         return version
 
-    async def apply(self, fences: Iterable[Fence]) -> int:
+    async def apply(self, fences: Sequence[Fence]) -> Applied:
         """Applies tag and prefix invalidations from another node.
 
-        Returns how many of the removed entries this node is the primary of. Raises NotReady for a version
-        that this node's clock cannot follow, and for a disk error, so that the sender repeats the fences.
+        Raises NotReady for a version that this node's clock cannot follow, and for a slow disk.
         """
         removed, durable, has_known = 0, None, False
         sweeps: list[asyncio.Future[int]] = []
@@ -347,15 +366,21 @@ class Invalidations:
         # The sweep of a known fence, or of a later one, may not have ended.
         if has_known and self._shard.running_sweeps:
             await asyncio.wait(self._shard.running_sweeps)
-        await self._confirm_durable(durable)
-        return removed
+        return Applied(removed, await self._disk_error(fences, durable))
 
-    async def _confirm_durable(self, durable: Deferred[str] | None) -> None:
-        """Raises NotReady for a disk error. A recorded gap is not enough, since all holders may have one."""
-        if durable is not None:
+    async def _disk_error(self, fences: Sequence[Fence], durable: Deferred[str] | None) -> str:
+        """Returns `Applied.disk_error`. Raises NotReady if a disk that has not failed yet is too slow.
+
+        A recorded gap is no excuse: the disk's entries count again once it is the last that is up to date.
+        """
+        journal = self._shard.journal
+        if journal is None or durable is None:
+            return ""
+        if not (failure := journal.failure):
             await durable.future
-            if failure := durable.result():
-                raise NotReady(f"invalidated, but not on the disk of {self._node_id}: {failure}")
+            if (failure := durable.result()) and not journal.failure:
+                raise NotReady(f"invalidated, but not yet on the disk of {self._node_id}: {failure}")
+        return failure if failure and any(map(journal.may_hold, fences)) else ""
 
     def _wait_durable(self, fences: list[Fence], timeout_ms: int) -> Deferred[str] | None:
         """Waits for recorded fences to be journaled; the result is any disk error. None if not required."""
@@ -384,7 +409,7 @@ class Invalidations:
             return self._ownership.is_primary(key)
 
         def is_spared(key: str) -> bool:
-            return spares(kind, self._shard.namespaces.of(key).regions)
+            return spares(kind, self._shard.namespaces.of(key))
 
         plain = plain_kind(kind)
         try:
@@ -401,12 +426,7 @@ class Invalidations:
 
     def _covered(self, fence: Fence) -> set[Guarantee]:
         """Returns the guarantees of the keys that the fence may cover."""
-        prefix = fence.pattern if fence.kind is FenceKind.PREFIX else ""
-        namespaces = self._shard.namespaces
-        policies = (
-            [namespaces.of(prefix)] if ":" in prefix else [namespaces.default, *namespaces.by_name.values()]
-        )
-        covered = {policy.guarantee for policy in policies if not spares(fence.kind, policy.regions)}
+        covered = {policy.guarantee for policy in covered_policies(fence, self._shard.namespaces)}
         return self._ownership.configuration.placements.keys() & covered
 
     async def _peer_version(

@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final
+from zlib import crc32
 
 from cacheservice.errors import NotOnDisk
 from cacheservice.latency import CALL_WAITS, DISK
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import Fence, FenceKind, covered_policies, plain_kind
+from cacheservice.store import tags_of
 
 MAX_PENDING_BYTES: Final = 32 << 20
 """Size of the pending records above which every journaled write waits for the disk."""
@@ -73,10 +75,31 @@ class PendingRecords:
             self.on_disk.set_result(failure)
 
 
+class DurableTags:
+    """A superset of the tags that entries with `journal = "write"` have on this node's disk.
+
+    It keeps 14 bits of a hash of each tag's part before the first colon, and forgets none.
+    """
+
+    def __init__(self) -> None:
+        self._hashes: set[int] = set()
+
+    def add(self, packed: bytes) -> None:
+        for tag in tags_of(packed):
+            self._hashes.add(_tag_hash(tag))
+
+    def may_have(self, tag: str) -> bool:
+        return _tag_hash(tag) in self._hashes
+
+
+def _tag_hash(tag: str) -> int:
+    return crc32(tag.partition(":")[0].encode()) & 0x3FFF
+
+
 class Journal:
     """Collects records until the writer calls `take`, which it must do at least once a second."""
 
-    def __init__(self, node_id: str, namespaces: Namespaces) -> None:
+    def __init__(self, node_id: str, namespaces: Namespaces, tags: DurableTags) -> None:
         self.failure = ""
         """The current disk error; empty while the journal can be written."""
         self.is_gap_recorded = False
@@ -85,6 +108,7 @@ class Journal:
         """Set while a caller waits for the pending records to become durable."""
         self._node_id = node_id
         self._namespaces = namespaces
+        self._tags = tags
         self._pending = PendingRecords()
         self._writing = PendingRecords()
         self._missed: set[str] = set()
@@ -96,6 +120,8 @@ class Journal:
             self._missed.discard(key)
             self._pending.entries[key] = packed
             self._account(mode, len(packed))
+            if mode is JournalMode.WRITE:
+                self._tags.add(packed)
 
     def removed(self, key: str, version: int) -> None:
         """Records that the key was removed at that version, if its namespace has a journal."""
@@ -142,7 +168,9 @@ class Journal:
             self._account(mode, 0)
 
     def _mode_of(self, fence: Fence) -> JournalMode:
-        return self._namespaces.strictest_journal(fence.pattern if fence.kind is FenceKind.PREFIX else "")
+        return max(
+            [each.journal for each in covered_policies(fence, self._namespaces)], default=JournalMode.NONE
+        )
 
     def _account(self, mode: JournalMode, size: int) -> None:
         self._pending.size += RECORD_BYTES + size
@@ -205,8 +233,10 @@ class Journal:
         wait = _DurabilityWait(done, records.on_disk, max(1, timeout_ms * 3 // 4), on_failure)
         return Deferred(wait.ready, (wait.result,))
 
-    def must_sync(self, fence: Fence) -> bool:
-        """Whether the fence may cover a namespace with `journal = "write"`."""
+    def may_hold(self, fence: Fence) -> bool:
+        """Whether the disk may have entries with `journal = "write"` that the fence covers."""
+        if plain_kind(fence.kind) is FenceKind.TAG and not self._tags.may_have(fence.pattern):
+            return False
         return self._mode_of(fence) is JournalMode.WRITE
 
     def wait_for_fence(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
@@ -214,7 +244,7 @@ class Journal:
 
         Returns None unless the fence may cover a namespace with `journal = "write"`.
         """
-        if not self.must_sync(fence):
+        if self._mode_of(fence) is not JournalMode.WRITE:
             return None
         return self.wait_durable("", timeout_ms, lambda _, failure: failure)
 

@@ -129,12 +129,9 @@ class Namespaces:
         """Whether the values of any namespace are compressed."""
         return self.default.is_compressed or any(policy.is_compressed for policy in self.by_name.values())
 
-    def strictest_journal(self, prefix: str = "") -> JournalMode:
-        """Returns the highest `journal` of all keys that may begin with the prefix."""
-        if ":" in prefix:
-            return self.of(prefix).journal
-        named = [policy.journal for name, policy in self.by_name.items() if name.startswith(prefix)]
-        return max([self.default.journal, *named])
+    def strictest_journal(self) -> JournalMode:
+        """Returns the highest `journal` of all keys."""
+        return max([policy.journal for policy in (self.default, *self.by_name.values())])
 
     def region_modes(self, prefix: str = "") -> set[RegionMode]:
         """Returns the modes other than LOCAL of all keys that may begin with the prefix."""

@@ -84,7 +84,7 @@ from cacheservice.node.shard.columns import Errors, Reads, Row
 from cacheservice.node.shard.completions import Completions, as_retried, pack_result, unpack_result
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.intents import WriteIntents
-from cacheservice.node.shard.journal import NOT_DURABLE, Journal
+from cacheservice.node.shard.journal import NOT_DURABLE, DurableTags, Journal
 from cacheservice.node.shard.leases import EARLIEST_LOADS, Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Guarantee, Namespaces
 from cacheservice.node.shard.origins import Origins
@@ -162,6 +162,7 @@ class Shard:
         self.budgets = budgets or Budgets()
         self.fences = Fences(clock, self.budgets, namespaces)
         self.origins = Origins(store, clock, self.fences, namespaces)
+        self.durable_tags = DurableTags()
         self.running_sweeps: dict[Task[int], list[Fence]] = {}
         """The fences whose entries the store may still hold, by the task that removes them."""
         self.leases = Leases(clock, random, self.budgets)
@@ -211,7 +212,7 @@ class Shard:
 
     def begin_journal(self) -> Journal:
         """Records all further changes in a new `journal`, and returns it."""
-        journal = self.journal = Journal(self._node_id, self.namespaces)
+        journal = self.journal = Journal(self._node_id, self.namespaces, self.durable_tags)
         self.report_evictions(journal.missed)
         return journal
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
-from cacheservice.node.shard.namespaces import Namespaces, RegionMode
+from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.store import origin_of, tags_of
 
 TOMBSTONE_MS = 600_000
@@ -155,18 +155,25 @@ class FenceKind(IntEnum):
     SHARED_PREFIX = 4
     UNCOPIED = 5
     """Covers all keys of the namespaces with `RegionMode.INVALIDATE`. Its pattern is empty."""
+    VOLATILE_TAG = 6
+    """Spares strict keys and those with `journal = "write"`, so it needs none of their holders."""
+
+
+_TAG_KINDS = (FenceKind.TAG, FenceKind.SHARED_TAG, FenceKind.VOLATILE_TAG)
 
 
 def plain_kind(kind: FenceKind) -> FenceKind:
     """Returns TAG or PREFIX, whichever the pattern of such a fence is."""
-    return FenceKind.TAG if kind in (FenceKind.TAG, FenceKind.SHARED_TAG) else FenceKind.PREFIX
+    return FenceKind.TAG if kind in _TAG_KINDS else FenceKind.PREFIX
 
 
-def spares(kind: FenceKind, mode: RegionMode) -> bool:
-    """Whether such a fence leaves the namespaces with that mode alone."""
+def spares(kind: FenceKind, policy: NamespacePolicy) -> bool:
+    """Whether such a fence leaves the namespaces with that policy alone."""
+    if kind is FenceKind.VOLATILE_TAG:
+        return policy.guarantee is not Guarantee.VOLATILE
     if kind is FenceKind.UNCOPIED:
-        return mode is not RegionMode.INVALIDATE
-    return kind is not plain_kind(kind) and mode is RegionMode.LOCAL
+        return policy.regions is not RegionMode.INVALIDATE
+    return kind is not plain_kind(kind) and policy.regions is RegionMode.LOCAL
 
 
 class Fence(NamedTuple):
@@ -176,6 +183,22 @@ class Fence(NamedTuple):
     pattern: str
     """A tag, or a prefix of keys; the empty prefix covers all keys."""
     version: int
+
+
+class Applied(NamedTuple):
+    """A node's confirmation that it has removed the entries of some fences from its memory."""
+
+    removed: int
+    """Number of those of which it is the primary."""
+    disk_error: str = ""
+    """Set if its disk fails, and may still have covered entries with `journal = "write"`."""
+
+
+def covered_policies(fence: Fence, namespaces: Namespaces) -> list[NamespacePolicy]:
+    """Returns the policies of all keys that the fence may cover."""
+    prefix = "" if fence.kind in _TAG_KINDS else fence.pattern
+    named = [policy for name, policy in namespaces.by_name.items() if name.startswith(prefix)]
+    return [policy for policy in (namespaces.of(prefix), *named) if not spares(fence.kind, policy)]
 
 
 def fence_bytes(fence: Fence) -> int:
@@ -190,8 +213,8 @@ class Fences:
         self, clock: Clock, budgets: Budgets | None = None, namespaces: Namespaces | None = None
     ) -> None:
         self._namespaces = namespaces or Namespaces()
-        self._shared_lengths: set[int] = set()
-        """The prefix lengths of all fences that other regions have ever caused; 0 for a tag."""
+        self._partial_lengths: set[int] = set()
+        """The prefix lengths of all past fences that spare some namespaces; 0 for a tag."""
         self.added = 0
         """Number of fences that have ever been recorded."""
         self.forgotten = 0
@@ -231,7 +254,7 @@ class Fences:
                 self._prefixes = dict(sorted(self._prefixes.items()))
             self._prefixes[length][fence.pattern] = fence.version
         elif fence.kind is not FenceKind.TAG:
-            self._shared_lengths.add(0 if fence.kind is FenceKind.SHARED_TAG else len(fence.pattern))
+            self._partial_lengths.add(0 if fence.kind in _TAG_KINDS else len(fence.pattern))
         self._expire()
         return True
 
@@ -248,18 +271,20 @@ class Fences:
             highest = max(highest, versions.get(key[:length], 0))
         for tag in tags:
             highest = max(highest, self._found.get((FenceKind.TAG, tag), _NOTHING)[0])
-        return max(highest, self._shared_above(key, tags)) if self._shared_lengths else highest
+        return max(highest, self._partial_above(key, tags)) if self._partial_lengths else highest
 
     def covers(self, key: str, packed: bytes) -> bool:
         """Whether the entry is invalid."""
         return self.above(key, tags_of(packed)) >= origin_of(packed)
 
-    def _shared_above(self, key: str, tags: Iterable[str]) -> int:
-        mode = self._namespaces.of(key).regions
-        names = [(FenceKind.SHARED_PREFIX, key[:length]) for length in self._shared_lengths]
-        names += [(FenceKind.SHARED_TAG, tag) for tag in tags]
+    def _partial_above(self, key: str, tags: Iterable[str]) -> int:
+        policy = self._namespaces.of(key)
+        names = [(FenceKind.SHARED_PREFIX, key[:length]) for length in self._partial_lengths]
+        names += [(kind, tag) for tag in tags for kind in (FenceKind.SHARED_TAG, FenceKind.VOLATILE_TAG)]
         names.append((FenceKind.UNCOPIED, ""))
-        found = [self._found[name][0] for name in names if name in self._found and not spares(name[0], mode)]
+        found = [
+            self._found[name][0] for name in names if name in self._found and not spares(name[0], policy)
+        ]
         return max(found, default=0)
 
     def forgotten_for(self, key: str, tags: Sequence[str]) -> int:
@@ -269,7 +294,7 @@ class Fences:
         """
         highest = 0
         for (kind, prefix), version in self._forgotten.items():
-            if self._shared_lengths and spares(kind, self._namespaces.of(key).regions):
+            if self._partial_lengths and spares(kind, self._namespaces.of(key)):
                 continue
             names = tags if plain_kind(kind) is FenceKind.TAG and prefix else (key,)
             if version > highest and any(name.startswith(prefix) for name in names):

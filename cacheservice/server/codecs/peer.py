@@ -201,10 +201,13 @@ def fence_to_proto(fence: Fence) -> peer_pb2.Fence:
     )
     message.version = fence.version
     message.spares_local, message.spares_copied = fence.kind is not kind, fence.kind is FenceKind.UNCOPIED
+    message.only_volatile = fence.kind is FenceKind.VOLATILE_TAG
     return message
 
 
 def fence_from_proto(fence: peer_pb2.Fence) -> Fence:
+    if fence.only_volatile:
+        return Fence(FenceKind.VOLATILE_TAG, fence.tag, fence.version)
     if fence.HasField("tag"):
         return Fence(FenceKind.SHARED_TAG if fence.spares_local else FenceKind.TAG, fence.tag, fence.version)
     if fence.spares_copied:

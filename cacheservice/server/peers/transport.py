@@ -18,7 +18,7 @@ from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 from cacheservice.node.pubsub.transport import Interest
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.shard.tombstones import Applied, Fence
 from cacheservice.server.codecs import columns as column_codec
 from cacheservice.server.codecs import configuration, replication
 from cacheservice.server.codecs import peer as peer_codec
@@ -269,18 +269,16 @@ class GrpcTransport:
         [version] = await self._call_or_unreachable(node_id, request, REPLICATION)
         return int(version)
 
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> int:
+    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
         def to_request(rows: list[peer_pb2.Fence]) -> peer_pb2.PeerServiceExchangeRequest:
             return peer_pb2.PeerServiceExchangeRequest(
                 invalidate=peer_pb2.InvalidateRequest(header=self._headers.to(node_id), fences=rows)
             )
 
         rows = list(map(peer_codec.fence_to_proto, fences))
-        request = PeerRequest(
-            "", rows, 0, timeout_ms, to_request, lambda response: [response.invalidate.removed]
-        )
-        [removed] = await self._call_or_unreachable(node_id, request, REPLICATION)
-        return int(removed)
+        request = PeerRequest("", rows, 0, timeout_ms, to_request, lambda response: [response.invalidate])
+        [applied] = await self._call_or_unreachable(node_id, request, REPLICATION)
+        return Applied(applied.removed, applied.disk_error)
 
     async def scan(
         self,

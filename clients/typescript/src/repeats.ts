@@ -10,6 +10,8 @@ import { INCONCLUSIVE, isTransient } from "./status.js";
 const MIN_ATTEMPT_MS = 1000;
 const MAX_ATTEMPT_MS = 60_000;
 const MAX_PAUSE_MS = 1000;
+/** With these reasons, the lost attempt will have failed too. */
+const REJECTED = new Set(["INVALID_ARGUMENT", "PERMISSION_DENIED"]);
 
 /** A single attempt, which the router neither holds back nor retries. */
 export class Repeat extends Call {
@@ -74,8 +76,7 @@ export class Repeats {
       if (connection) {
         const error = await this.#attempt(call, connection, began + timeoutMs);
         if (!error || error.metadata.invalidation === "applied" || !this.cluster.size) return;
-        // The first attempt had the same arguments, but it may have had other rights.
-        if (error.reason === "INVALID_ARGUMENT") return;
+        if (REJECTED.has(error.reason)) return this.settings.onError(error);
         if (!hasReported && !isTransient(error) && !error.metadata.clock_id) {
           hasReported = true;
           this.settings.onError(error);

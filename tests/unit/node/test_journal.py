@@ -13,7 +13,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
-from cacheservice.errors import NotOnDisk, NotReady, OutcomeUnknown
+from cacheservice.errors import NotOnDisk, OutcomeUnknown
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.deferred import Deferred, T
 from cacheservice.node.node import Node, NodeConfig
@@ -63,7 +63,7 @@ def node_at(clock: ManualClock) -> Node:
 
 async def with_journal(clock: ManualClock) -> tuple[Node, Journal]:
     node = await found_cluster(node_at(clock))
-    node.shard.journal = Journal("n1", NAMESPACES)
+    node.shard.journal = Journal("n1", NAMESPACES, node.shard.durable_tags)
     return node, node.shard.journal
 
 
@@ -324,6 +324,7 @@ async def test_an_invalidation_is_on_the_disk_if_what_it_covers_has_to_be(patter
     assert invalidating.done() is not waits
     notes = journal.take()
     assert bool(notes.fences) is (pattern != "page:")
+    journal.failure = "full"
     notes.settle("full")
-    with pytest.raises(NotReady, match="not on the disk of n1: full") if waits else nullcontext():
+    with pytest.raises(NotOnDisk, match="not on the disk of n1: full") if waits else nullcontext():
         await invalidating

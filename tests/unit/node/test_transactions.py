@@ -17,7 +17,7 @@ from cacheservice.errors import (
     Unavailable,
 )
 from cacheservice.node.operations import TO_LOAD, GetOutcome, Increment, Transaction, TransactionResult
-from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.journal import DurableTags, Journal
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.transactions import execute
 from cacheservice.node.tasks import resolve
@@ -84,7 +84,8 @@ async def test_keys_with_different_guarantees_are_refused() -> None:
 
 async def test_each_holder_journals_the_keys_together(cluster: Cluster) -> None:
     journals = {
-        name: Journal(name, Namespaces(NamespacePolicy(journal=JournalMode.SECOND))) for name in ("n2", "n3")
+        name: Journal(name, Namespaces(NamespacePolicy(journal=JournalMode.SECOND)), DurableTags())
+        for name in ("n2", "n3")
     }
     for name, journal in journals.items():
         cluster.nodes[name].shard.journal = journal

@@ -96,6 +96,20 @@ async def test_a_repeated_fence_is_not_confirmed_before_it_is_on_the_disk(tmp_pa
         await repeat
 
 
+async def test_a_failing_disk_matters_for_the_tags_of_restored_entries(tmp_path: Path) -> None:
+    async with life(tmp_path) as node:
+        node.node.shard.apply(Set("first", b"v", tags=("in-snapshot",)))
+        await node.snapshot()
+        node.node.shard.apply(Set("second", b"v", tags=("in-journal",)))
+    async with life(tmp_path) as node:
+        shard = node.node.shard
+        assert shard.journal is not None
+        shard.journal.failure = "full"
+        for tag, error in ("in-snapshot", "full"), ("in-journal", "full"), ("other", ""):
+            applied = await node.node.invalidations.apply([Fence(FenceKind.TAG, tag, shard.next_version())])
+            assert applied.disk_error == error
+
+
 async def test_an_expired_entry_of_a_journal_still_replaces_its_predecessor(tmp_path: Path) -> None:
     clock = ManualClock()
     async with life(tmp_path, clock=clock) as node:

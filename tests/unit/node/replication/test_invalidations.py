@@ -13,7 +13,7 @@ from cacheservice.node.replication import fence_sender
 from cacheservice.node.replication import invalidations as invalidations_module
 from cacheservice.node.replication.invalidations import InvalidationResult
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FENCE_BYTES, Fence, FenceKind
+from cacheservice.node.shard.tombstones import FENCE_BYTES, Applied, Fence, FenceKind
 from cacheservice.store import Entry
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster, key_owned_by
 
@@ -222,8 +222,8 @@ async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Clust
 async def test_the_same_fence_removes_nothing_twice(cluster: Cluster) -> None:
     fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
     here = sum(RING.owners(key, 1) == ("n1",) for key in KEYS)
-    assert await cluster.nodes["n1"].invalidations.apply([fence]) == here > 0
-    assert await cluster.nodes["n1"].invalidations.apply([fence]) == 0
+    assert (await cluster.nodes["n1"].invalidations.apply([fence])).removed == here > 0
+    assert (await cluster.nodes["n1"].invalidations.apply([fence])).removed == 0
 
 
 async def test_the_response_comes_in_time_though_others_hang(cluster: Cluster) -> None:
@@ -378,7 +378,7 @@ async def test_a_node_is_excluded_and_back_while_a_fence_is_in_flight(
     invalidations, is_back = cluster.nodes["n1"].invalidations, asyncio.Event()
     request = invalidations.sender._request
 
-    async def miss_n2(node_id: str, fences: list[Fence], timeout_ms: int) -> int | None:
+    async def miss_n2(node_id: str, fences: list[Fence], timeout_ms: int) -> Applied | None:
         if timeout_ms < 5_000 or is_back.is_set():
             return await request(node_id, fences, timeout_ms)
         await is_back.wait()

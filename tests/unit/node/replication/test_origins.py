@@ -14,7 +14,7 @@ from cacheservice.node.operations import Delete, Increment, IncrementResult, Ope
 from cacheservice.node.replication.repair import Reconciliation
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.origins import MAX_ANNOUNCED
-from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import FENCE_MS, Applied, Fence, FenceKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import is_plain
 from cacheservice.v1 import collections_pb2 as pb
@@ -271,7 +271,7 @@ async def test_invalidations_beyond_the_limit_wait_for_half_of_their_timeout(
 ) -> None:
     invalidations = cluster.nodes["n1"].invalidations
     monkeypatch.setattr("cacheservice.node.replication.invalidations.MAX_COORDINATED", 2)
-    monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, 0))
+    monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, Applied(0)))
     calls = (invalidations.invalidate(FenceKind.TAG, f"t{each}", 1_000) for each in range(8))
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert [isinstance(each, NotReady) for each in results] == [False] * 6 + [True] * 2
