@@ -22,6 +22,7 @@ from cacheservice.errors import (
     REFUSED,
     CacheServiceError,
     DeadlineExceeded,
+    InternalError,
     InvalidArgument,
     Overloaded,
     PermissionDenied,
@@ -66,10 +67,10 @@ class Invalidation:
             response = await self.rpc(node, timeout)
         except CallFailed as failure:
             error = from_call(*failure.status)
-            may_have_begun = failure.maybe_executed and isinstance(error, _TRANSIENT)
+            may_have_begun = failure.maybe_executed and isinstance(error, (*_TRANSIENT, InternalError))
             outcome = error.metadata.get(INVALIDATION_KEY, None if may_have_begun else REFUSED)
             self.is_in_doubt = was_in_doubt if outcome == REFUSED else outcome != APPLIED
-            if outcome or type(error) not in NO_RESPONSE:
+            if outcome or type(error) not in (*NO_RESPONSE, InternalError):
                 self.live_until = live_until
             raise
         self.is_in_doubt, self.live_until = False, live_until

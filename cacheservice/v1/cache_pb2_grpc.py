@@ -242,8 +242,8 @@ class CacheServiceServicer(object):
         """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
         confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
 
-        After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED or a cancellation, it may still remove entries at any later
-        time, unless ErrorInfo has the metadata `invalidation`: "refused" (it removes no protected key) or "applied"
+        After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED, INTERNAL, UNKNOWN or a cancellation, it may remove entries
+        later, unless ErrorInfo has the metadata `invalidation`: "refused" (it removes no protected key) or "applied"
         (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
         begun after the attempt's response or deadline, has succeeded or is "applied".
         """

@@ -14,6 +14,7 @@ import pytest_asyncio
 
 from cacheservice.errors import (
     CacheServiceError,
+    InternalError,
     InvalidArgument,
     NotOnDisk,
     NotReady,
@@ -69,6 +70,14 @@ async def test_writes_wait_until_a_repeat_succeeds(
     with pytest.raises(CallError, match=r"DEADLINE_EXCEEDED.*must be repeated"):
         await client("set", key="later", value=1)
     assert await eventually(client, "get", key="cart:a") == 1
+    node.error = None
+    await eventually(client, "set", key="later", value=1)
+    assert await eventually(client, "get", key="cart:a") is None
+
+
+async def test_an_internal_error_leaves_the_outcome_unknown(client: Adapter, node: Coordinator) -> None:
+    node.error = InternalError("failed midway")
+    await fail(client, node)
     node.error = None
     await eventually(client, "set", key="later", value=1)
     assert await eventually(client, "get", key="cart:a") is None

@@ -89,11 +89,12 @@ func (a *invalidationAttempt) run(caller context.Context, n *node, rpc invalidat
 		refusal := fromStatus(status.Convert(a.err))
 		ms, noReading := strconv.ParseUint(refusal.Metadata["clock_ms"], 10, 63)
 		if noReading != nil {
-			if len(deadlines) > 0 && (isTransient(refusal) || status.Code(a.err) == codes.Canceled) {
+			isInconclusive := isTransient(refusal) || refusal.Code == codes.Internal || refusal.Code == codes.Unknown
+			if len(deadlines) > 0 && (isInconclusive || status.Code(a.err) == codes.Canceled) {
 				a.lostUntil = expires
 			}
 			outcome := refusal.Metadata["invalidation"]
-			mayHaveBegun := len(deadlines) > 0 && (isTransient(refusal) || errors.Is(refusal, ErrOverloaded))
+			mayHaveBegun := len(deadlines) > 0 && (isInconclusive || errors.Is(refusal, ErrOverloaded))
 			a.applied = outcome == "applied"
 			a.unknown = mayHaveBegun && !a.applied && outcome != "refused"
 			return

@@ -243,7 +243,8 @@ export class Connection {
       if (!status) return this.#succeed(call, response);
       const error = fromCall(this.address, status);
       const outcome = error.metadata.invalidation;
-      if (mayFence && isTransient(error) && outcome !== "refused") call.mayHaveFence = outcome !== "applied";
+      const mayHaveBegun = isTransient(error) || error.reason === "INTERNAL";
+      if (mayFence && mayHaveBegun && outcome !== "refused") call.mayHaveFence = outcome !== "applied";
       const maybeExecuted = INCONCLUSIVE.has(error.reason);
       // An old reading shortens every deadline, so it may be the cause of a timeout.
       if (maybeExecuted || this.#unaryClocks.size >= MAX_CLOCKS) this.#unaryClocks.clear();
