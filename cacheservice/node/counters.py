@@ -17,7 +17,9 @@ def added(key: str, value: bytes | None, initial: int, delta: int) -> int:
     """
     total = (initial if value is None else _number(key, value)) + delta
     if not _is_int64(total):
-        raise CounterOverflow(f"{format_key(key)}: {total} is beyond the range of int64")
+        raise CounterOverflow(
+            f"{format_key(key)}: {format_integer(total).decode()} is beyond the range of int64"
+        )
     return total
 
 
