@@ -351,7 +351,8 @@ class Replicator:
                 if isinstance(count, int):
                     write.acks[row] = count + 1
             elif version == NOT_DURABLE:
-                self._fail(write, row, NotOnDisk(f"written, but not to the disk of {node_id}"))
+                reason = f"written, but not to the disk of {node_id}; check its disk, clock and size limits"
+                self._fail(write, row, NotOnDisk(reason))
             elif change.patch is not None or change.kind == CHECK:
                 again.append(row)
             elif self._ownership.is_strict(change.key):
