@@ -910,7 +910,9 @@ class HashField(_message.Message):
     value: _builtins.bytes
     """Its value."""
     ttl_seconds: _builtins.float
-    """Seconds until the field alone is removed, to the millisecond; 0 means never. Bounds as in SetRequest."""
+    """Seconds until the field alone is removed, to the millisecond; 0 means never. Bounds as in SetRequest.
+    Must be 0 in a strict namespace.
+    """
     def __init__(
         self,
         *,

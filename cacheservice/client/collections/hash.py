@@ -53,7 +53,7 @@ class Hash(Collection[Value]):
         """Writes fields; with `if_absent`, only fields that the hash lacks.
 
         With `field_ttl`, these fields alone are removed after that many seconds. `ttl` applies to the whole
-        hash.
+        hash. In a strict namespace, `field_ttl` raises InvalidArgument.
         """
         seconds = checked_milliseconds("field_ttl", field_ttl) / 1_000
         request = self._set_request(fields)

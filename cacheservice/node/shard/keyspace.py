@@ -11,7 +11,14 @@ from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.collections.edit import Edit, Part, composed
-from cacheservice.node.collections.encoding import check_count, check_size, count_in, kind_at, wrong_kind
+from cacheservice.node.collections.encoding import (
+    check_count,
+    check_size,
+    count_in,
+    has_expiring_fields,
+    kind_at,
+    wrong_kind,
+)
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, own_expiry, start_of
 from cacheservice.node.operations import Transaction
@@ -39,6 +46,9 @@ class Item:
         """Offset of the value in `data`."""
         self.parts = parts
         """For a collection, `data` in terms of the stored entry, from which replicas get a patch."""
+
+    def has_expiring_fields(self) -> bool:
+        return self.kind == "hash" and has_expiring_fields(self.data, start_of(self.data, self.start))
 
 
 _MISSING: Final = Item("", Entry(b"", 0, 0), b"")
@@ -267,6 +277,8 @@ class Keyspace:
     def _stage(self, key: str, item: Item) -> None:
         if key not in self._operation.writes:
             raise InvalidArgument.of("key", "one that the transaction may write", format_key(key))
+        if item.has_expiring_fields() and not self.item(key).has_expiring_fields():
+            self._shard.namespaces.check_expiring_fields(key)
         previous = self.staged.get(key)
         growth = len(item.data) - (0 if previous is None else len(previous.data))
         self.check_size(growth)

@@ -161,6 +161,12 @@ class Namespaces:
             bound = 'in a namespace with regions = "local" for a counter, rate limit or lock'
             raise InvalidArgument.of("key", bound, format_key(key))
 
+    def check_expiring_fields(self, key: str) -> None:
+        """Raises InvalidArgument for a strict key, because hash fields expire by the primary's wall clock."""
+        if self.of(key).is_strict:
+            bound = "outside strict namespaces for hash fields with their own time to live"
+            raise InvalidArgument.of("key", bound, format_key(key))
+
     def check_same_guarantee(self, first: str, others: Iterable[str]) -> None:
         """Raises InvalidArgument for keys whose holders may differ in spite of their common hash tag."""
         for key in others:

@@ -24,6 +24,7 @@ from cacheservice.node.collections.encoding import (
     check_count,
     check_size,
     count_in,
+    has_expiring_fields,
     kind_at,
     wrong_kind,
 )
@@ -585,6 +586,8 @@ class Shard:
         value = operation.value
         if operation.collection:
             entry.collection, value = True, NO_IDS + bytes(value)
+            if has_expiring_fields(value, len(NO_IDS)):
+                self.namespaces.check_expiring_fields(key)
             entry.stale_ms = entry.stale_if_error_ms = 0
             expire_with_fields(entry, value, len(NO_IDS), now, self._clock.wall_ms())
         return SetResult(True, entry.version), self._write(key, entry, value)
@@ -1297,6 +1300,8 @@ class Collections:
         start = start_of(packed, len(head))
         size = count_in(packed, start)
         check_count(size)
+        if has_expiring_fields(packed, start) and not has_expiring_fields(stored.packed, stored.start):
+            self._shard.namespaces.check_expiring_fields(key)
         content_bytes = len(packed) - start
         if expire_with_fields(entry, packed, start, now, stored.now):
             head = pack(entry)

@@ -1777,6 +1777,7 @@ type HashField struct {
 	// Its value.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// Seconds until the field alone is removed, to the millisecond; 0 means never. Bounds as in SetRequest.
+	// Must be 0 in a strict namespace.
 	TtlSeconds    float64 `protobuf:"fixed64,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

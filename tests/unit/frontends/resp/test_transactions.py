@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
+from cacheservice import Client
+from cacheservice.errors import InvalidArgument
 from cacheservice.resp.database import key_of, name_of
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
@@ -108,9 +112,21 @@ async def test_strict_keys_are_renamed_only_atomically() -> None:
     async with redis_cluster(3, namespaces={"lock": {"consistency": "strict"}}) as cluster:
         redis = await cluster.connect()
         assert await redis("MSET a 1 lock:a 2") == b"OK"
-        for command in "RENAME lock:a a", "RENAME a lock:a":
+        for command in "RENAME lock:a a", "RENAME a lock:a", "COPY lock:a b":
             assert (await redis(command)).startswith("CROSSSLOT")
         assert await redis("MGET a lock:a") == [b"1", b"2"]
+
+
+async def test_strict_hash_fields_never_depend_on_the_wall_clock() -> None:
+    async with redis_cluster(3, namespaces={"lock": {"consistency": "strict"}}) as cluster:
+        redis = await cluster.connect()
+        assert await redis.pipeline("HSET lock:a f 1", "HSETEX a EX 60 FIELDS 1 f 1") == [1, 1]
+        assert "outside strict" in await redis("HEXPIRE lock:a 60 FIELDS 1 f")
+        assert "outside strict" in await redis(["RESTORE", "lock:b", "0", await redis("DUMP a")])
+        async with Client(cluster.addresses) as cache:
+            with pytest.raises(InvalidArgument, match="outside strict"):
+                await cache.hash("lock:a").set({"f": b"2"}, field_ttl=60)
+        assert await redis.pipeline("HTTL lock:a FIELDS 1 f", "EXISTS lock:b") == [[-1], 0]
 
 
 async def test_no_part_runs_if_the_node_joins_meanwhile(cluster: RedisCluster, redis: RedisClient) -> None:
