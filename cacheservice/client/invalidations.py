@@ -38,6 +38,8 @@ _MIN_ATTEMPT_SECONDS = 1.0
 _MAX_ATTEMPT_SECONDS = 60.0
 _POLL_SECONDS = 0.005
 _TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
+_LOST = (*NO_RESPONSE, InternalError, CacheServiceError)
+"""The exact types of errors after which an attempt may still be running. The last is the status UNKNOWN."""
 
 _log = logging.getLogger(__name__)
 
@@ -67,10 +69,11 @@ class Invalidation:
             response = await self.rpc(node, timeout)
         except CallFailed as failure:
             error = from_call(*failure.status)
-            may_have_begun = failure.maybe_executed and isinstance(error, (*_TRANSIENT, InternalError))
+            is_lost = type(error) in _LOST
+            may_have_begun = failure.maybe_executed and (is_lost or isinstance(error, _TRANSIENT))
             outcome = error.metadata.get(INVALIDATION_KEY, None if may_have_begun else REFUSED)
             self.is_in_doubt = was_in_doubt if outcome == REFUSED else outcome != APPLIED
-            if outcome or type(error) not in (*NO_RESPONSE, InternalError):
+            if outcome or not is_lost:
                 self.live_until = live_until
             raise
         self.is_in_doubt, self.live_until = False, live_until
