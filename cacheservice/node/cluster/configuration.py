@@ -89,6 +89,16 @@ class Placement:
         """Of two placements in one cluster, the one with the higher precedence counts."""
         return self.majority_term, self.term
 
+    def is_abandoned_for(self, other: Placement) -> bool:
+        """Whether a member has gone on to `other`, which then counts whatever its precedence.
+
+        Either `other` builds on this placement, or the member never accepted it, and no write was made in it.
+        """
+        return other.term > self.term and any(
+            node_id in self.members and node_id in other.members
+            for node_id, _ in self.voters[-1] & other.voters[-1]
+        )
+
     def in_sync(self, owners: Sequence[str]) -> list[str]:
         """Returns the owners of a key that have all its acknowledged writes, whether reachable or not."""
         best = min(self.ranks[owner] for owner in owners)

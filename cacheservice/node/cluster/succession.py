@@ -322,6 +322,8 @@ class _Succession:
         accepted, latest = self._survey.accepted(), {}
         for guarantee in self._guarantees(self._last.target):
             known = [each.placements[guarantee] for each in accepted if guarantee in each.placements]
+            if guarantee is Guarantee.DURABLE:
+                known = [each for each in known if not any(map(each.is_abandoned_for, known))]
             placed = max(
                 known, key=lambda each: (each.precedence, -len(each.voters)), default=self._last.volatile
             )
@@ -334,7 +336,8 @@ class _Succession:
 
     def _quorum_of(self, guarantee: Guarantee, placed: Placement, voters: Voters) -> _Quorum:
         counted = self._counted(guarantee, voters)
-        needs_disk = guarantee is not Guarantee.VOLATILE and len(counted) > 1
+        # A single voter that forgot having admitted other nodes would restart without them.
+        needs_disk = guarantee is not Guarantee.VOLATILE and max(len(counted), len(self._present)) > 1
         votes = sum(self._present[each].is_vote_saved or not needs_disk for each in self._attending(counted))
         absent = {node_id for node_id, _ in counted if node_id not in self._present}
         silent = absent - self._survey.stopped
@@ -359,10 +362,10 @@ class _Succession:
                 return _Quorum.SURVIVORS
             return _Quorum.HALF if votes == alive and is_informed else _Quorum.NONE
         # Any later majority overlaps with a half, and learns of its writes. But two halves do not overlap, so
-        # one of these nodes must have been a member ever since the placement last had its quorum.
+        # one of these voters must have been a member ever since the placement last had its quorum.
         has_witness = any(
             0 < self._last.seats[each].joined <= placed.term and not self._present[each].is_leaving
-            for each in self._running & placed.members
+            for each in self._running & placed.members & self._attending(counted)
         )
         is_running_half = 2 * votes == len(counted) and is_informed and has_witness and not silent
         may_go_on = guarantee is Guarantee.DURABLE and (is_running_half or continues)
@@ -481,7 +484,8 @@ class _Succession:
                 seats[node_id] = Seat(0 if is_restarting else seat.process, seat.disk, 0)
         for node_id, status in self._present.items():
             joined = self._last.seats[node_id].joined if node_id in unbroken else 0
-            seats[node_id] = Seat(status.process, status.disk, joined or self._term)
+            has_joined = 0 < joined <= status.vote.accepted.term  # `_has_gap` relies on this.
+            seats[node_id] = Seat(status.process, status.disk, joined if has_joined else self._term)
         return dict(sorted(seats.items()))
 
     def _target(self, seats: Mapping[str, Seat]) -> tuple[RingMember, ...]:

@@ -314,3 +314,31 @@ def test_a_journal_with_a_gap_does_not_outrank_a_node_that_is_yet_to_restart() -
     nodes.update("ab", process=1, restored=1)
     nodes.update("a", has_journal_gap=True)
     assert nodes.elect("ab").volatile.in_sync(["a", "c"]) == ["c"]
+
+
+def test_terms_that_never_reached_a_returning_node_do_not_make_its_disk_an_old_copy() -> None:
+    nodes = Nodes("abc")
+    nodes.elect("ab")
+    for _ in range(2):
+        unfinished = nodes.draft("abc")
+        assert unfinished is not None
+        nodes.update("a", vote=Vote(unfinished.term, unfinished))
+    nodes.update("c", process=1)
+    assert "c" in nodes.elect("abc").placements[STRICT].disks
+
+
+def test_a_joining_node_is_no_witness_for_a_half_that_has_restarted() -> None:
+    nodes = Nodes("ab")
+    unfinished = nodes.draft("abc")
+    assert unfinished is not None
+    nodes.update("ac", vote=Vote(unfinished.term, unfinished))
+    assert DURABLE in served(nodes.elect("b", stopped="a"))
+    nodes.update("a", process=1)
+    assert DURABLE not in served(nodes.draft("ac", stopped="b"))
+
+
+def test_a_single_voter_must_save_its_vote_to_admit_others() -> None:
+    nodes = Nodes("a")
+    nodes.update("a", is_vote_saved=False)
+    assert DURABLE in served(nodes.draft("a"))
+    assert DURABLE not in served(nodes.draft("abc"))
