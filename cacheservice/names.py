@@ -14,6 +14,11 @@ from typing import Final
 
 RESERVED: Final = "\U0010ff00"
 """A character that `to_text` never returns, for keys that must not collide with any converted name."""
+DATABASE_MARK: Final = "@db"
+"""Begins the namespaces of the Redis databases other than 0; see resp/database.py."""
+ESCAPED_MARK: Final = DATABASE_MARK + RESERVED
+DATABASE_0_TAG: Final = ""
+"""Stands for all keys of database 0 in an invalidation between nodes or regions. No real tag is empty."""
 
 _BASE: Final = ord(RESERVED)
 _LEAD_BYTE: Final = RESERVED.encode()[0]
@@ -54,6 +59,11 @@ def unescape(stored: bytes) -> bytes:
     if _LEAD_BYTE in stored:
         return stored.decode().translate(_UNESCAPES).encode("utf-8", "surrogateescape")
     return stored[1:] if _is_all_nul(stored) else stored
+
+
+def is_in_database_0(key: str) -> bool:
+    """Whether Redis clients see the key in database 0."""
+    return not key.startswith(DATABASE_MARK) or key.startswith(ESCAPED_MARK)
 
 
 def _is_all_nul(name: bytes) -> bool:

@@ -11,7 +11,10 @@ VALUE: Final = 0
 REMOVAL: Final = 1
 """Kind of row: a key was deleted, or written in an `invalidate` namespace."""
 TAG: Final = 2
-"""Kind of row: a tag was invalidated. `kind < TAG` means the row of a key; all nodes hold the others."""
+"""Kind of row: a tag was invalidated, which may be `DATABASE_0_TAG`.
+
+`kind < TAG` means the row of a key; all nodes hold the others.
+"""
 PREFIX: Final = 3
 """Kind of row: a prefix was invalidated."""
 GAP: Final = 4

@@ -12,7 +12,14 @@ from typing import Final
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, NamespaceFull, PermissionDenied, WrongKind
 from cacheservice.limits import MAX_KEY_BYTES
-from cacheservice.names import RESERVED, prefix_to_text, to_bytes, to_text
+from cacheservice.names import (
+    DATABASE_MARK,
+    ESCAPED_MARK,
+    is_in_database_0,
+    prefix_to_text,
+    to_bytes,
+    to_text,
+)
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.shard.keyspace import Keyspace
@@ -25,8 +32,6 @@ CPU_SECONDS = 0.3
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 _LOOKUPS_PER_CHECK: Final = 8
 """Reading the CPU time is a system call, which a command on one key does not need."""
-_MARK: Final = "@db"
-_ESCAPED_MARK: Final = _MARK + RESERVED
 
 
 def key_of(number: int, name: bytes) -> str:
@@ -48,15 +53,15 @@ def name_of(number: int, key: str) -> bytes | None:
     if number:
         prefix = _qualified(number, "")
         return to_bytes(key[len(prefix) :]) if key.startswith(prefix) else None
-    if key.startswith(_ESCAPED_MARK):
-        return to_bytes(_MARK + key[len(_ESCAPED_MARK) :])
-    return None if key.startswith(_MARK) else to_bytes(key)
+    if key.startswith(ESCAPED_MARK):
+        return to_bytes(DATABASE_MARK + key[len(ESCAPED_MARK) :])
+    return to_bytes(key) if is_in_database_0(key) else None
 
 
 def _qualified(number: int, text: str) -> str:
     if number:
-        return f"{_MARK}{number}:{text}"
-    return _ESCAPED_MARK + text[len(_MARK) :] if text.startswith(_MARK) else text
+        return f"{DATABASE_MARK}{number}:{text}"
+    return ESCAPED_MARK + text[len(DATABASE_MARK) :] if text.startswith(DATABASE_MARK) else text
 
 
 def error_reply(error: CacheServiceError) -> Error:

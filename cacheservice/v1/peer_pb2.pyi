@@ -1447,7 +1447,7 @@ class Fence(_message.Message):
     SPARES_COPIED_FIELD_NUMBER: _builtins.int
     ONLY_VOLATILE_FIELD_NUMBER: _builtins.int
     tag: _builtins.str
-    """Entries with this tag."""
+    """Entries with this tag; all entries of Redis database 0 if it is empty."""
     prefix: _builtins.str
     """Entries whose key has this prefix; all entries if it is empty."""
     version: _builtins.int

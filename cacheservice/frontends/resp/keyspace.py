@@ -16,7 +16,7 @@ from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Error, Reply
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
-from cacheservice.server.gateway import Delete, FenceKind, resolve
+from cacheservice.server.gateway import FenceKind, resolve
 from cacheservice.v1.cache_pb2 import EntryInfo, ScanRequest, ScanResponse
 
 _ANY = Glob(b"*")
@@ -80,35 +80,11 @@ async def flush(conn: Connection, args: list[bytes]) -> Reply:
     if [arg.lower() for arg in args[1:]] not in ([], [b"sync"], [b"async"]):
         raise Error(SYNTAX)
     if args[0].lower() == b"flushall":
-        await _invalidate(conn, "")
-    elif conn.database:
-        await _invalidate(conn, prefix_of(conn.database))
+        kind, prefix = FenceKind.PREFIX, ""
     else:
-        await _flush_default_database(conn)
+        kind, prefix = FenceKind.PREFIX if conn.database else FenceKind.DATABASE_0, prefix_of(conn.database)
+    await resolve(conn.gateway.invalidate(conn.caller, kind, [prefix], None))
     return OK
-
-
-async def _flush_default_database(conn: Connection) -> None:
-    """Database 0 has no prefix, so this invalidates each key's shortest prefix that no other database has."""
-    shared = prefix_of(1)
-    async for page in _pages(conn, _ANY):
-        own = [entry.key for entry in page.entries if name_of(0, entry.key) is not None]
-        for prefix in {_shortest_prefix(key, shared) for key in own}:
-            if not shared.startswith(prefix):
-                await _invalidate(conn, prefix)
-                continue
-            [result] = await resolve(conn.gateway.execute(conn.caller, [Delete(prefix)], None))
-            if isinstance(result, Exception):
-                raise result
-
-
-def _shortest_prefix(key: str, other: str) -> str:
-    """Returns the shortest prefix of `key` that `other` does not have, or else the whole key."""
-    return next((key[:end] for end in range(1, len(key)) if not other.startswith(key[:end])), key)
-
-
-async def _invalidate(conn: Connection, prefix: str) -> None:
-    await resolve(conn.gateway.invalidate(conn.caller, FenceKind.PREFIX, [prefix], None))
 
 
 async def _page(conn: Connection, glob: Glob, cursor: int, size: int) -> ScanResponse:

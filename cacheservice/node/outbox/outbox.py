@@ -13,6 +13,7 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 from cacheservice.clock import Clock
+from cacheservice.names import DATABASE_0_TAG, is_in_database_0
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox.messages import TIMEOUT_MS, PeerStatus, RegionsConfig
@@ -227,6 +228,8 @@ class Outbox:
         for table in self._tables[REMOVAL].values():
             if key in table:
                 latest = max(latest, table[key].acked_at[index])
+        if (self._holds[TAG] or self._tables[TAG]) and is_in_database_0(key):
+            tags = [DATABASE_0_TAG, *tags]
         for tag in tags:
             if tag in self._holds[TAG]:
                 return PENDING

@@ -13,6 +13,7 @@ from zlib import crc32
 
 from cacheservice.clock import Clock
 from cacheservice.errors import APPLIED, INVALIDATION_KEY, REFUSED, CacheServiceError, NotReady
+from cacheservice.names import DATABASE_0_TAG
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.peers import attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -52,7 +53,7 @@ class RegionFences:
 
     async def invalidate(self, kind: FenceKind, patterns: list[str], deadline: int) -> InvalidationResult:
         """Executes a client's invalidation here, and queues it for the other regions."""
-        row_kind, here, removed = TAG if kind is FenceKind.TAG else PREFIX, self._outbox.here, 0
+        row_kind, here, removed = PREFIX if kind is FenceKind.PREFIX else TAG, self._outbox.here, 0
         hold, outcome = self._shard.random.getrandbits(62), REFUSED
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             term = self._members.ownership.term
@@ -106,7 +107,8 @@ class RegionFences:
         patterns: dict[FenceKind, list[str]] = {}
         for row in rows:
             if row.kind == TAG:
-                patterns.setdefault(FenceKind.SHARED_TAG, []).append(row.name)
+                kind = FenceKind.SHARED_DATABASE_0 if row.name == DATABASE_0_TAG else FenceKind.SHARED_TAG
+                patterns.setdefault(kind, []).append(row.name)
             elif row.kind == PREFIX and self._shard.namespaces.region_modes(row.name):
                 kind = FenceKind.PREFIX if ":" in row.name else FenceKind.SHARED_PREFIX
                 patterns.setdefault(kind, []).append(row.name)

@@ -409,7 +409,7 @@ class Invalidations:
             return self._ownership.is_primary(key)
 
         def is_spared(key: str) -> bool:
-            return spares(kind, self._shard.namespaces.of(key))
+            return spares(kind, key, self._shard.namespaces)
 
         plain = plain_kind(kind)
         try:

@@ -76,7 +76,7 @@ class Announcements:
         names = [(FenceKind.TAG, tag) for tag in tags]
         names += [(FenceKind.PREFIX, key[:length]) for length in self._prefix_lengths]
         return any(
-            plain_kind(fence.kind) is kind and not spares(fence.kind, self._namespaces.of(key))
+            plain_kind(fence.kind) is kind and not spares(fence.kind, key, self._namespaces)
             for kind, pattern in names
             for fence, until in self._by_pattern.get(pattern, [])
             if now < until and origin <= fence.version

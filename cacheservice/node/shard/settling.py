@@ -14,9 +14,10 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
+from cacheservice.names import is_in_database_0
 from cacheservice.namespace import namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.tombstones import Fence, FenceKind, plain_kind
+from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, Fence, FenceKind, plain_kind
 from cacheservice.store import Entry, Packed, is_collection, is_provisional, ttl_of, unpack, value_start
 
 SLOT_BITS: Final = 18
@@ -65,6 +66,7 @@ class Settling:
         self._fences = {kind: ChangeTimes() for kind in (FenceKind.TAG, FenceKind.PREFIX) if self.is_on}
         self._prefix_lengths: dict[int, int] = {}
         """By length, when a prefix was last invalidated."""
+        self._database_0_flushed_at = LONG_AGO
         self._known_since = clock.now_ms()
         self._is_holder: Callable[[str], bool] = lambda _: False
         self._past_terms: list[tuple[int, Callable[[str], bool]]] = []
@@ -91,8 +93,12 @@ class Settling:
 
     def invalidated(self, fence: Fence) -> None:
         """Opens the window of a tag or prefix."""
-        if self.is_on:
-            self.invalidations += 1
+        if not self.is_on:
+            return
+        self.invalidations += 1
+        if fence.kind in DATABASE_0_KINDS:
+            self._database_0_flushed_at = self._clock.now_ms()
+        else:
             self._fences[plain_kind(fence.kind)].record(fence.pattern, self._clock.now_ms())
             if plain_kind(fence.kind) is FenceKind.PREFIX:
                 self._prefix_lengths[len(fence.pattern)] = self._clock.now_ms()
@@ -113,6 +119,8 @@ class Settling:
         settle_ms = self._namespaces.of(key).settle_ms
         horizon = began - settle_ms
         times = [self._known_since, self._times(key).latest(key)]
+        if is_in_database_0(key):
+            times.append(self._database_0_flushed_at)
         times += [self._fences[FenceKind.TAG].latest(tag) for tag in tags]
         times += [
             self._fences[FenceKind.PREFIX].latest(key[:length])

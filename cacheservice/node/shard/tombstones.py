@@ -11,6 +11,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
+from cacheservice.names import is_in_database_0
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.store import origin_of, tags_of
@@ -157,8 +158,14 @@ class FenceKind(IntEnum):
     """Covers all keys of the namespaces with `RegionMode.INVALIDATE`. Its pattern is empty."""
     VOLATILE_TAG = 6
     """Spares strict keys and those with `journal = "write"`, so it needs none of their holders."""
+    DATABASE_0 = 7
+    """Covers all keys except those of the other Redis databases. Its pattern is empty."""
+    SHARED_DATABASE_0 = 8
+    """The same from another region."""
 
 
+DATABASE_0_KINDS = (FenceKind.DATABASE_0, FenceKind.SHARED_DATABASE_0)
+_SHARED_KINDS = (FenceKind.SHARED_TAG, FenceKind.SHARED_PREFIX, FenceKind.SHARED_DATABASE_0)
 _TAG_KINDS = (FenceKind.TAG, FenceKind.SHARED_TAG, FenceKind.VOLATILE_TAG)
 
 
@@ -167,13 +174,18 @@ def plain_kind(kind: FenceKind) -> FenceKind:
     return FenceKind.TAG if kind in _TAG_KINDS else FenceKind.PREFIX
 
 
-def spares(kind: FenceKind, policy: NamespacePolicy) -> bool:
-    """Whether such a fence leaves the namespaces with that policy alone."""
+def spares(kind: FenceKind, key: str, namespaces: Namespaces) -> bool:
+    """Whether such a fence leaves the key alone, even if its pattern matches."""
+    if kind is FenceKind.TAG or kind is FenceKind.PREFIX:
+        return False
+    if kind in DATABASE_0_KINDS and not is_in_database_0(key):
+        return True
+    policy = namespaces.of(key)
     if kind is FenceKind.VOLATILE_TAG:
         return policy.guarantee is not Guarantee.VOLATILE
     if kind is FenceKind.UNCOPIED:
         return policy.regions is not RegionMode.INVALIDATE
-    return kind is not plain_kind(kind) and policy.regions is RegionMode.LOCAL
+    return kind in _SHARED_KINDS and policy.regions is RegionMode.LOCAL
 
 
 class Fence(NamedTuple):
@@ -197,8 +209,8 @@ class Applied(NamedTuple):
 def covered_policies(fence: Fence, namespaces: Namespaces) -> list[NamespacePolicy]:
     """Returns the policies of all keys that the fence may cover."""
     prefix = "" if fence.kind in _TAG_KINDS else fence.pattern
-    named = [policy for name, policy in namespaces.by_name.items() if name.startswith(prefix)]
-    return [policy for policy in (namespaces.of(prefix), *named) if not spares(fence.kind, policy)]
+    named = [f"{name}:" for name in namespaces.by_name if name.startswith(prefix)]
+    return [namespaces.of(key) for key in (prefix, *named) if not spares(fence.kind, key, namespaces)]
 
 
 def fence_bytes(fence: Fence) -> int:
@@ -235,6 +247,8 @@ class Fences:
 
         So a key costs at most as many lookups as it has characters, however many prefixes there are.
         """
+        self._database_0 = 0
+        """Version of the fence of that kind, or 0. FLUSHDB is too common for the slower `_partial_above`."""
 
     def add(self, fence: Fence) -> bool:
         """Records an invalidation; returns False if it, or a later one of its tag or prefix, is known."""
@@ -253,6 +267,8 @@ class Fences:
                 self._prefixes[length] = {}
                 self._prefixes = dict(sorted(self._prefixes.items()))
             self._prefixes[length][fence.pattern] = fence.version
+        elif fence.kind is FenceKind.DATABASE_0:
+            self._database_0 = fence.version
         elif fence.kind is not FenceKind.TAG:
             self._partial_lengths.add(0 if fence.kind in _TAG_KINDS else len(fence.pattern))
         self._expire()
@@ -263,7 +279,7 @@ class Fences:
         if not self._found:
             return 0
         self._expire()
-        highest = 0
+        highest = self._database_0 if self._database_0 and is_in_database_0(key) else 0
         key_length = len(key)
         for length, versions in self._prefixes.items():
             if length > key_length:
@@ -278,12 +294,13 @@ class Fences:
         return self.above(key, tags_of(packed)) >= origin_of(packed)
 
     def _partial_above(self, key: str, tags: Iterable[str]) -> int:
-        policy = self._namespaces.of(key)
         names = [(FenceKind.SHARED_PREFIX, key[:length]) for length in self._partial_lengths]
         names += [(kind, tag) for tag in tags for kind in (FenceKind.SHARED_TAG, FenceKind.VOLATILE_TAG)]
-        names.append((FenceKind.UNCOPIED, ""))
+        names += [(FenceKind.UNCOPIED, ""), (FenceKind.SHARED_DATABASE_0, "")]
         found = [
-            self._found[name][0] for name in names if name in self._found and not spares(name[0], policy)
+            self._found[name][0]
+            for name in names
+            if name in self._found and not spares(name[0], key, self._namespaces)
         ]
         return max(found, default=0)
 
@@ -294,7 +311,7 @@ class Fences:
         """
         highest = 0
         for (kind, prefix), version in self._forgotten.items():
-            if self._partial_lengths and spares(kind, self._namespaces.of(key)):
+            if spares(kind, key, self._namespaces):
                 continue
             names = tags if plain_kind(kind) is FenceKind.TAG and prefix else (key,)
             if version > highest and any(name.startswith(prefix) for name in names):
@@ -340,3 +357,5 @@ class Fences:
             del versions[pattern]
             if not versions:
                 del self._prefixes[len(pattern)]
+        elif kind is FenceKind.DATABASE_0:
+            self._database_0 = 0

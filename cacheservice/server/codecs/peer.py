@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.errors import InvalidArgument
+from cacheservice.names import DATABASE_0_TAG
 from cacheservice.node.operations import (
     TO_COPY,
     Delete,
@@ -36,7 +37,7 @@ from cacheservice.node.operations import (
     Write,
     WriteCollection,
 )
-from cacheservice.node.shard.tombstones import Fence, FenceKind, plain_kind
+from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, Fence, FenceKind, plain_kind
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS
 from cacheservice.resp.transaction import build
@@ -195,6 +196,9 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
 
 
 def fence_to_proto(fence: Fence) -> peer_pb2.Fence:
+    if fence.kind in DATABASE_0_KINDS:
+        is_shared = fence.kind is FenceKind.SHARED_DATABASE_0
+        return peer_pb2.Fence(tag=DATABASE_0_TAG, version=fence.version, spares_local=is_shared)
     kind = plain_kind(fence.kind)
     message = (
         peer_pb2.Fence(tag=fence.pattern) if kind is FenceKind.TAG else peer_pb2.Fence(prefix=fence.pattern)
@@ -208,6 +212,9 @@ def fence_to_proto(fence: Fence) -> peer_pb2.Fence:
 def fence_from_proto(fence: peer_pb2.Fence) -> Fence:
     if fence.only_volatile:
         return Fence(FenceKind.VOLATILE_TAG, fence.tag, fence.version)
+    if fence.HasField("tag") and fence.tag == DATABASE_0_TAG:
+        kind = FenceKind.SHARED_DATABASE_0 if fence.spares_local else FenceKind.DATABASE_0
+        return Fence(kind, "", fence.version)
     if fence.HasField("tag"):
         return Fence(FenceKind.SHARED_TAG if fence.spares_local else FenceKind.TAG, fence.tag, fence.version)
     if fence.spares_copied:

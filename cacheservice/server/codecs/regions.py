@@ -8,7 +8,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox.messages import Action, Cursor, Request, Response
-from cacheservice.node.region_rows import PREFIX, WARMING
+from cacheservice.node.region_rows import PREFIX, TAG, WARMING
 from cacheservice.server.codecs import decode, region_rows, replication
 from cacheservice.server.codecs.columns import are_plain, listed
 from cacheservice.v1 import peer_pb2
@@ -37,7 +37,7 @@ def request_from_proto(message: peer_pb2.RegionRequest, now: int, bounds: decode
     if len(rows) != len(names):
         raise InvalidArgument.of("rows", f"as many as names, {len(names)}", str(len(rows)))
     for row in rows if names and not are_plain(names) else ():
-        if row.name or row.kind != PREFIX:
+        if row.name or row.kind not in (TAG, PREFIX):
             decode.key_(row.name, "names")
     entries, cursor = _entries(message.entries, now, bounds), _cursor(message.cursor)
     return Request(Action(message.action), message.region, rows, entries, dict(message.clocks), cursor)

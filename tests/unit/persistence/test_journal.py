@@ -87,6 +87,16 @@ async def test_what_was_acknowledged_is_on_the_disk(folder: Path) -> None:
 
 
 @pytest.mark.slow
+async def test_a_flush_of_database_0_is_on_the_disk(folder: Path) -> None:
+    keys = ["cart:a", "@db1:a"]
+    async with AsyncExitStack() as stack:
+        server, client = await serving(stack, folder)
+        await client.set_many(dict.fromkeys(keys, b"1"))
+        await server._node.invalidations.invalidate(tombstones.FenceKind.DATABASE_0, "", 20_000)
+        assert await left_by(folder, keys) == {"@db1:a": b"1"}
+
+
+@pytest.mark.slow
 async def test_an_invalidation_counts_however_many_came_after_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -59,6 +59,17 @@ async def test_a_flush_spares_other_databases(
     assert [(await redis.pipeline(f"SELECT {number}", "DBSIZE"))[1] for number in (0, 1, 10)] == left
 
 
+async def test_a_flush_of_database_0_covers_what_no_scan_finds(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
+    shards = [server._node.shard for server in cluster.servers.values()]
+    before = max(shard.next_version() for shard in shards)
+    assert await redis("FLUSHDB") == b"OK"
+    for shard in shards:
+        assert shard.fences.above("in flight") > before
+        assert shard.fences.above("@db1:a") == shard.fences.above("@db16:scripts") == 0
+
+
 async def test_a_scan_waits_until_its_node_has_rejoined(
     cluster: RedisCluster, redis: RedisClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

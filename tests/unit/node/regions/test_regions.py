@@ -21,6 +21,7 @@ from cacheservice.node.operations import (
     Transaction,
 )
 from cacheservice.node.outbox.messages import Action, PeerStatus, RegionsConfig, Request, Response
+from cacheservice.node.outbox.outbox import PENDING
 from cacheservice.node.region_rows import GAP, REMOVAL, WARMING, Row
 from cacheservice.node.regions import regions as wiring
 from cacheservice.node.shard.keyspace import Keyspace
@@ -34,7 +35,7 @@ from tests.unit.node.cluster import Cluster
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 COPY, INVALIDATE = NamespacePolicy(regions=RegionMode.COPY), NamespacePolicy(regions=RegionMode.INVALIDATE)
-NAMESPACES = Namespaces(by_name={"c": COPY, "i": INVALIDATE})
+NAMESPACES = Namespaces(by_name={"c": COPY, "i": INVALIDATE, "@db1": COPY})
 BOUNDS = Bounds(1_000, 2)
 KEYS = [f"c:{number}" for number in range(20)]
 
@@ -147,6 +148,20 @@ async def test_an_invalidation_spares_local_keys_and_later_writes(kind: FenceKin
     await world.quiet()
     assert await world.values("c:1", "c:2") == [None, b"new"] * 3
     assert await world.values("cart") == [None, None, b"old"]
+
+
+async def test_a_flush_of_database_0_stops_crossing_values_and_spares_other_databases() -> None:
+    world = await World().start()
+    world.cut.add("eu-us")
+    await world.do("us", *(Set(key, b"old") for key in (*KEYS, "i:1", "cart", "@db1:a")))
+    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(FenceKind.DATABASE_0, "", 1_000)
+    for node in world.clusters["eu"].nodes.values():
+        assert node.regions is not None
+        outbox = node.regions.outbox
+        assert outbox.cleared_at(outbox.peers[0], "c:1", ()) == PENDING
+    await world.quiet()
+    assert set(await world.values(*KEYS, "i:1")) == {None}
+    assert await world.values("cart", "@db1:a") == [None, b"old", b"old", b"old"]
 
 
 async def test_a_third_region_relays_a_write_as_a_removal_and_the_value_follows() -> None:
