@@ -61,6 +61,11 @@ DICTIONARIES_HEADER: Final = "cacheservice-dictionaries"
 ZSTANDARD: Final = "zstd"
 """The header and value with which a caller of Exchange offers to decompress values itself."""
 EXCHANGE: Final = "/cacheservice.v1.CacheService/Exchange"
+INVALIDATIONS: Final = (
+    "/cacheservice.v1.CacheService/InvalidateTag",
+    "/cacheservice.v1.CacheService/InvalidatePrefix",
+    "/cacheservice.v1.AdminService/Flush",
+)
 PEER_EXCHANGE: Final = "/cacheservice.v1.PeerService/Exchange"
 """Full names of the two methods that stream batches."""
 RETRY_AFTER_KEY: Final = "retry_after_ms"

@@ -25,6 +25,7 @@ from cacheservice.client.batching.batch import (
 )
 from cacheservice.client.batching.router import Operations, Router
 from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.cluster.deadlines import Metadata
 from cacheservice.client.cluster.nodes import Nodes, is_inconclusive
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.collections.collection import name_of, operation_of
@@ -565,7 +566,10 @@ class Commands(ABC, Generic[Value]):
             tags = [checked_text("tag", each) for each in (tag, *more)]
             request = pb.InvalidateTagRequest(tags=tags) if more else pb.InvalidateTagRequest(tag=tags[0])
             return await self._invalidate(
-                lambda node, timeout: node.cache.InvalidateTag(request, timeout=timeout), tags=tags
+                lambda node, timeout, metadata: node.cache.InvalidateTag(
+                    request, timeout=timeout, metadata=metadata
+                ),
+                tags=tags,
             )
 
     async def invalidate_prefix(self, prefix: str) -> Invalidated:
@@ -573,7 +577,10 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
             return await self._invalidate(
-                lambda node, timeout: node.cache.InvalidatePrefix(request, timeout=timeout), request.prefix
+                lambda node, timeout, metadata: node.cache.InvalidatePrefix(
+                    request, timeout=timeout, metadata=metadata
+                ),
+                request.prefix,
             )
 
     async def flush_all(self) -> Invalidated:
@@ -583,22 +590,27 @@ class Commands(ABC, Generic[Value]):
         access file, it needs the same rights as `cacheservice flush`.
         """
 
-        async def flush(node: NodeStubs, timeout: float) -> admin_pb2.FlushResponse:
+        async def flush(node: NodeStubs, timeout: float, metadata: Metadata) -> admin_pb2.FlushResponse:
             now = self.nodes.time
             deadline = now() + timeout
             described = await node.cluster.Describe(cluster_pb2.DescribeRequest(), timeout=timeout)
             request = admin_pb2.FlushRequest(cluster_id=described.topology.cluster_id)
-            return await node.admin.Flush(request, timeout=deadline - now())
+            return await node.admin.Flush(request, timeout=deadline - now(), metadata=metadata)
 
         with self._telemetry.span("flush_all"):
             return await self._invalidate(flush)
 
     async def _invalidate(
-        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], prefix: str = "", tags: Iterable[str] = ()
+        self,
+        rpc: Callable[[NodeStubs, float, Metadata], Awaitable[Any]],
+        prefix: str = "",
+        tags: Iterable[str] = (),
     ) -> Invalidated:
         invalidation = Invalidation(rpc, self.nodes.time, prefix, frozenset(tags))
 
         async def attempt(node: NodeStubs, timeout: float) -> Any:
+            if invalidation.may_cover_protected(self._known_topology()):
+                timeout = await invalidation.dry_run(node, timeout)
             try:
                 return await self._attempt(invalidation.send, node, timeout)
             except CallFailed:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
+from cacheservice.client.cluster.deadlines import DRY_RUN, Metadata
 from cacheservice.client.cluster.nodes import NO_RESPONSE, Nodes
 from cacheservice.errors import (
     APPLIED,
@@ -25,7 +26,6 @@ from cacheservice.errors import (
     InternalError,
     InvalidArgument,
     Overloaded,
-    PermissionDenied,
     Unavailable,
 )
 from cacheservice.otel import sdk
@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 class Invalidation:
     """One invalidation through all its attempts, which are made one at a time."""
 
-    rpc: Callable[[NodeStubs, float], Awaitable[Any]]
+    rpc: Callable[[NodeStubs, float, Metadata], Awaitable[Any]]
     time: Callable[[], float]
     prefix: str
     tags: frozenset[str]
@@ -59,6 +59,19 @@ class Invalidation:
     is_paused: bool = False
     """Whether new attempts fail without being sent; see `FailedInvalidations.paused`."""
 
+    async def dry_run(self, node: NodeStubs, timeout: float) -> float:
+        """Has the node check the right, and returns what is left of the timeout. Raises CallFailed.
+
+        A client without the right must never be in doubt, because it could not complete a repeat.
+        """
+        deadline = self.time() + timeout
+        try:
+            await self.rpc(node, timeout, DRY_RUN)
+        except CallFailed as failure:
+            if "clock_id" not in from_call(*failure.status).metadata:
+                raise
+        return deadline - self.time()
+
     async def send(self, node: NodeStubs, timeout: float) -> Any:
         """Makes an attempt, and records its outcome."""
         if self.is_paused:
@@ -66,7 +79,7 @@ class Invalidation:
         was_in_doubt, live_until = self.is_in_doubt, self.live_until
         self.is_in_doubt, self.live_until = True, max(live_until, self.time() + timeout)
         try:
-            response = await self.rpc(node, timeout)
+            response = await self.rpc(node, timeout, ())
         except CallFailed as failure:
             error = from_call(*failure.status)
             is_lost = type(error) in _LOST
@@ -80,9 +93,12 @@ class Invalidation:
         return response
 
     def needs_repeat(self, topology: Topology | None) -> bool:
-        """Whether it is in doubt and may cover strict or journaled keys. Others may be evicted anyway."""
-        if not self.is_in_doubt or topology is None or not topology.HasField("protected_keys"):
-            return self.is_in_doubt
+        return self.is_in_doubt and self.may_cover_protected(topology)
+
+    def may_cover_protected(self, topology: Topology | None) -> bool:
+        """Whether it may cover strict or journaled keys. Others may be evicted anyway."""
+        if topology is None or not topology.HasField("protected_keys"):
+            return True
         keys = topology.protected_keys
         namespace, colon, _ = self.prefix.partition(":")
         if colon:
@@ -180,7 +196,7 @@ async def _repeat(
             sdk.count_repeat(nodes.targets[0], error)
             if not invalidation.is_in_doubt:
                 return
-            if isinstance(error, InvalidArgument | PermissionDenied):  # The lost attempt fails alike.
+            if isinstance(error, InvalidArgument):  # The lost attempt fails alike.
                 _log.warning("the repeat of an invalidation was rejected: %s", error)
                 return
             if not (has_warned or isinstance(error, _TRANSIENT)):

@@ -154,7 +154,8 @@ class GrpcioServer:
                 self._calls.add(call)
                 if self._options.check is not None:
                     self._options.check(call, path)
-                check_deadline(call)
+                if path not in self._options.checks_own_deadline:
+                    check_deadline(call)
                 cleanup.enter_context(self._charged(call, context.peer()))
                 return await self._run(call, method, context)
             except (asyncio.CancelledError, grpc.aio.BaseError, grpc.aio.InternalError):

@@ -261,6 +261,8 @@ class ServerOptions(NamedTuple):
     """Full names of the services whose calls never wait behind other calls."""
     accounts: CallerAccounts | None = None
     """The per-caller memory accounts for open calls, beyond the first few of each connection."""
+    checks_own_deadline: tuple[str, ...] = ()
+    """Paths of the methods that run whatever DEADLINE_HEADER says, and must call `time_left_ms` to act."""
 
 
 class Server(Protocol):

@@ -75,6 +75,7 @@ from cacheservice.server.scan import ClusterScan
 from cacheservice.server.telemetry.region_stats import region_stats
 from cacheservice.server.telemetry.telemetry import VERSION, NodeTelemetry
 from cacheservice.server.watch import Watches
+from cacheservice.wire import INVALIDATIONS
 
 _log = logging.getLogger(__name__)
 
@@ -116,6 +117,7 @@ class NodeServer:
                 settings.cluster_id, self._access.check_call if self._access.is_limited else None
             ),
             services.PRIORITY,
+            checks_own_deadline=INVALIDATIONS,
         )
         self._server, self._health_server = rpc_servers(
             settings, options, self._buffers.of_clients, self._access

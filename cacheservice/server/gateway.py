@@ -68,6 +68,7 @@ __all__ = [
     "Get",
     "GetOutcome",
     "GetResult",
+    "InvalidationResult",
     "MaybeDeferred",
     "Operation",
     "Reads",
@@ -286,6 +287,11 @@ class Gateway:
         reading = self._exports.page(request, timeout, self._access.rate_of(caller))
         page: MaybeDeferred[export_codec.Page] = self._in_flight(caller, self._coordinator.spawn(reading))
         return then(page, partial(self._finish_export, caller))
+
+    def check_invalidation(self, caller: Caller, patterns: list[str]) -> None:
+        """Raises PermissionDenied if `invalidate` would."""
+        for pattern in patterns:
+            self._access.require(caller, "invalidate", pattern, cost=0)
 
     def invalidate(
         self, caller: Caller, kind: FenceKind, patterns: list[str], timeout_ms: int | None

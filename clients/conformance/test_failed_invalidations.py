@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -23,8 +24,10 @@ from cacheservice.errors import (
     Unauthenticated,
     Unavailable,
 )
+from cacheservice.server.auth import access
 from cacheservice.testing import LocalCluster, ProcessCluster
 from clients.conformance.adapter import Adapter, CallError, polling
+from tests.certificates import NAME, Authority, settings_of
 from tests.e2e.processes import settled, wait_settled
 from tests.unit.client.test_failed_invalidations import NAMESPACES, Coordinator
 
@@ -60,7 +63,8 @@ async def fail(client: Adapter, node: Coordinator, prefix: str = "cart:") -> Non
 
 
 @pytest.mark.parametrize(
-    "error", [NotReady("no majority", invalidation="refused"), Unauthenticated("expired")]
+    "error",
+    [NotReady("no majority", invalidation="refused"), Unauthenticated("expired"), PermissionDenied("no")],
 )
 async def test_writes_wait_until_a_repeat_succeeds(
     client: Adapter, node: Coordinator, error: CacheServiceError
@@ -92,7 +96,7 @@ async def test_writes_go_on_if_no_repeat_is_needed(client: Adapter, node: Coordi
 
 @pytest.mark.parametrize(
     "error",
-    [InvalidArgument("too long"), PermissionDenied("no right"), NotOnDisk("full", invalidation="applied")],
+    [InvalidArgument("too long"), NotOnDisk("full", invalidation="applied")],
 )
 async def test_a_final_error_ends_a_repeat(
     client: Adapter, node: Coordinator, error: CacheServiceError
@@ -120,6 +124,67 @@ async def test_a_repeat_outlasts_the_timeout(client: Adapter, node: Coordinator)
 
 async def test_a_client_closes_during_a_repeat(client: Adapter, node: Coordinator) -> None:
     await fail(client, node)
+
+
+def grant(folder: Path, token: bytes = b"shop") -> Path:
+    """Writes an access file that lets the token invalidate only the prefix "cart:a"."""
+    (draft := folder / "draft").write_text(
+        f'nodes.certificates = ["{NAME}"]\n[applications.shop]\nread = [""]\nwrite = [""]\n'
+        f'invalidate = ["cart:a"]\ntokens = ["sha256:{hashlib.sha256(token).hexdigest()}"]'
+    )
+    return draft.replace(folder / "access.toml")
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def guarded(
+    adapter: Adapter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[LocalCluster]:
+    """A node with an access file. The adapter has a client of it, which knows the node's clock."""
+    monkeypatch.setattr(access, "RELOAD_SECONDS", 0.01)
+    tls = Authority().issue(tmp_path / "node")
+    settings: dict[str, Any] = {
+        "access_file": grant(tmp_path),
+        "tls_client_auth": "optional",
+        **settings_of(tls),
+    }
+    async with (
+        LocalCluster(namespaces=NAMESPACES, data_dir=tmp_path / "data", **settings) as cluster,
+        adapter.opened(*cluster.addresses, ca_file=str(tls.ca), token="shop", timeout_ms=1_000),
+    ):
+        await eventually(adapter, "invalidate_prefix", prefix="cart:a")
+        await eventually(adapter, "set", key="cart:a", value=1)
+        yield cluster
+
+
+@pytest.mark.usefixtures("guarded")
+async def test_a_lost_denial_does_not_block_a_client_without_the_right(
+    adapter: Adapter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as loss:
+        loss.setattr("cacheservice.server.auth.rules.Permission.error", lambda *_: Unavailable("lost"))
+        with pytest.raises(CallError):
+            await adapter("invalidate_prefix", prefix="cart:")
+    await eventually(adapter, "set", key="later", value=1)
+    with pytest.raises(CallError, match="PERMISSION_DENIED"):
+        await adapter("invalidate_prefix", prefix="cart:")
+
+
+async def test_a_revocation_midway_leaves_the_outcome_unknown(
+    adapter: Adapter, guarded: LocalCluster, tmp_path: Path
+) -> None:
+    node = Coordinator(guarded)
+    node.seconds = 2
+    call = adapter("invalidate_prefix", prefix="cart:a")
+    async for _ in polling():
+        if node.calls:
+            break
+    grant(tmp_path, b"another")
+    with pytest.raises(CallError):
+        await call
+    node.error, node.seconds = None, 0
+    grant(tmp_path)
+    await eventually(adapter, "set", key="later", value=1)
+    assert await eventually(adapter, "get", key="cart:a") is None
 
 
 @pytest.fixture(

@@ -77,6 +77,7 @@ type invalidationAttempt struct {
 }
 
 // run reads the node's clock, and sends the invalidation with the caller's deadline on that clock.
+// The first call is also a dry run, which keeps a client without the right from ever needing a repeat.
 func (a *invalidationAttempt) run(caller context.Context, n *node, rpc invalidation) {
 	defer close(a.done)
 	expires, _ := caller.Deadline()
@@ -166,7 +167,7 @@ func (c *cluster) repeat(prefix string, rpc invalidation, tried []*node) time.Ti
 		}
 		n.observeError(c.life, a.err)
 		err := fromStatus(status.Convert(a.err))
-		if err.Code == codes.InvalidArgument || err.Code == codes.PermissionDenied {
+		if err.Code == codes.InvalidArgument {
 			c.log.Warn("cacheservice: the repeat of an invalidation was rejected", "error", err)
 			break // The lost attempt will have failed too.
 		}

@@ -23,6 +23,10 @@ MAX_CLOCKS = 256
 READING_SECONDS = 300
 """Time for which a reading is used. The allowance for drift grows to 60 ms meanwhile."""
 
+Metadata = tuple[tuple[str, str], ...]
+DRY_RUN: Metadata = ((DEADLINE_HEADER, "unknown"),)
+"""No node executes a write with this metadata."""
+
 _SERVICES = ("CacheService", "CollectionService", "TopicService")
 _HARMLESS_IF_LATE = ("Get", "BatchGet", "Scan", "Export", "RenewLeases", "ReleaseLease")
 
@@ -45,8 +49,15 @@ class DeadlineChannel:
         return partial(self._write, call) if is_write else call
 
     async def _write(
-        self, call: Callable[..., Awaitable[Any]], request: Any, *, timeout: float | None = None
+        self,
+        call: Callable[..., Awaitable[Any]],
+        request: Any,
+        *,
+        timeout: float | None = None,
+        metadata: Metadata = (),
     ) -> Any:
+        if metadata == DRY_RUN:
+            return await call(request, timeout=timeout, headers=_encoded_header("unknown"))
         if timeout is None:
             return await call(request)
         now = self._channel.time

@@ -17,6 +17,7 @@ from cacheservice.server.gateway import (
     Gateway,
     Get,
     GetResult,
+    InvalidationResult,
     Operation,
     RenewResult,
     Result,
@@ -113,12 +114,7 @@ class CacheServicer:
     async def InvalidateTag(
         self, request: pb.InvalidateTagRequest, context: Context
     ) -> pb.InvalidateTagResponse:
-        caller = caller_of(self._gateway, context)
-        done = await resolve(
-            self._gateway.invalidate(
-                caller, FenceKind.TAG, decode.invalidated_tags(request), time_left_ms(context)
-            )
-        )
+        done = await self._invalidate(FenceKind.TAG, decode.invalidated_tags(request), context)
         return pb.InvalidateTagResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
         )
@@ -126,15 +122,16 @@ class CacheServicer:
     async def InvalidatePrefix(
         self, request: pb.InvalidatePrefixRequest, context: Context
     ) -> pb.InvalidatePrefixResponse:
-        caller = caller_of(self._gateway, context)
-        done = await resolve(
-            self._gateway.invalidate(
-                caller, FenceKind.PREFIX, [decode.prefix(request.prefix)], time_left_ms(context)
-            )
-        )
+        done = await self._invalidate(FenceKind.PREFIX, [decode.prefix(request.prefix)], context)
         return pb.InvalidatePrefixResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
         )
+
+    async def _invalidate(self, kind: FenceKind, patterns: list[str], context: Context) -> InvalidationResult:
+        """Checks the right before the deadline, so that a call with an unknown deadline is a dry run."""
+        caller = caller_of(self._gateway, context)
+        self._gateway.check_invalidation(caller, patterns)
+        return await resolve(self._gateway.invalidate(caller, kind, patterns, time_left_ms(context)))
 
     async def Scan(self, request: pb.ScanRequest, context: Context) -> pb.ScanResponse:
         caller = caller_of(self._gateway, context)

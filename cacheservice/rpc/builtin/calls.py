@@ -76,7 +76,8 @@ def admit(options: ServerOptions, stream: Stream, path: str) -> bytes:
     try:
         if options.check is not None:
             options.check(stream, path)
-        check_deadline(stream)
+        if path not in options.checks_own_deadline:
+            check_deadline(stream)
         if options.accounts is not None and stream.budget.has_many_calls:
             stream.on_end = options.accounts.open_call(stream, stream.call_bytes)
     except CacheServiceError as error:

@@ -14,6 +14,7 @@ from cacheservice.errors import (
     Overloaded,
     PermissionDenied,
     Unauthenticated,
+    Unavailable,
     format_key,
 )
 from cacheservice.node import operations as ops
@@ -24,7 +25,7 @@ from cacheservice.node.shard.quotas import Quota
 from cacheservice.rpc.server import UNKNOWN_CALLERS, CallCheck, Identity
 from cacheservice.server.auth.rules import AccessFile, Action, Permission, Principal
 from cacheservice.v1.collections_pb2 import ListPushRequest
-from cacheservice.wire import EXCHANGE
+from cacheservice.wire import EXCHANGE, INVALIDATIONS
 
 _log = logging.getLogger(__name__)
 
@@ -225,8 +226,13 @@ class Access:
 
     def _check_open_call(self, call: Identity, path: str) -> None:
         """Like `check_call`, but spares Exchange: its client can retry a refused batch with a new token."""
-        if path != EXCHANGE:
-            self.check_call(call, path)
+        try:
+            if path != EXCHANGE:
+                self.check_call(call, path)
+        except (Unauthenticated, PermissionDenied) as error:
+            if path in INVALIDATIONS:  # These errors would tell the client that there is no fence.
+                raise Unavailable(f"the invalidation was interrupted: {error.message}") from None
+            raise
 
     def authenticate(self, certificate_names: tuple[str, ...], authorization: str) -> Caller:
         """Returns the caller with these credentials. Needs an access file. Raises Unauthenticated."""

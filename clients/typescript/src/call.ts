@@ -79,6 +79,8 @@ export class Call {
   /** Whether an attempt to invalidate may have left a fence on only some nodes. */
   mayHaveFence = false;
   awaitsRepeat = false;
+  /** Whether attempts only check the right to invalidate. A client without it could not complete a repeat. */
+  isDryRun = false;
 
   constructor(
     readonly key: string,

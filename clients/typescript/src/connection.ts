@@ -230,11 +230,12 @@ export class Connection {
     const expiresAt = (call.inFlightUntil = call.attemptExpiry(now));
     const metadata = new Metadata();
     if (call.traceparent) metadata.set("traceparent", call.traceparent);
+    const clocks = call.isDryRun ? [] : [...this.#unaryClocks];
     if (call.effect !== Effect.None) {
-      const deadlines = Array.from(this.#unaryClocks, ([id, clock]) => `${id}=${clock.deadline(expiresAt)}`);
+      const deadlines = clocks.map(([id, clock]) => `${id}=${clock.deadline(expiresAt)}`);
       metadata.set("cacheservice-deadline", deadlines.join() || "unknown");
     }
-    const mayFence = call.effect === Effect.Invalidation && this.#unaryClocks.size > 0;
+    const mayFence = call.effect === Effect.Invalidation && clocks.length > 0;
     const options = { deadline: Date.now() + Math.ceil(expiresAt - now) };
     const attempt: { rpc?: grpc.ClientUnaryCall | void } = {};
     this.#unaryCalls.add(attempt);

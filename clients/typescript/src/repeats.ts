@@ -10,8 +10,6 @@ import { INCONCLUSIVE, isTransient } from "./status.js";
 const MIN_ATTEMPT_MS = 1000;
 const MAX_ATTEMPT_MS = 60_000;
 const MAX_PAUSE_MS = 1000;
-/** With these reasons, the lost attempt will have failed too. */
-const REJECTED = new Set(["INVALID_ARGUMENT", "PERMISSION_DENIED"]);
 
 /** A single attempt, which the router neither holds back nor retries. */
 export class Repeat extends Call {
@@ -76,7 +74,7 @@ export class Repeats {
       if (connection) {
         const error = await this.#attempt(call, connection, began + timeoutMs);
         if (!error || error.metadata.invalidation === "applied" || !this.cluster.size) return;
-        if (REJECTED.has(error.reason)) return this.settings.onError(error);
+        if (error.reason === "INVALID_ARGUMENT") return this.settings.onError(error); // The lost attempt fails alike.
         if (!hasReported && !isTransient(error) && !error.metadata.clock_id) {
           hasReported = true;
           this.settings.onError(error);

@@ -55,6 +55,7 @@ export class Router implements Listener {
         const message = `the calls in progress exceed maxPendingBytes, ${maxPendingBytes}`;
         throw new errors.ResourceExhaustedError(message, { reason: "OVERLOADED" });
       }
+      call.isDryRun = effect === Effect.Invalidation && this.cluster.mayProtect(key);
       this.#pendingBytes += call.bytes;
       if (signal) call.unsubscribe = onAbort(signal, () => this.#reject(call, signal.reason));
       this.#checking ??= setInterval(this.#scheduleCheck, CHECK_MS);
@@ -107,6 +108,7 @@ export class Router implements Listener {
 
   onFailure(call: Call, connection: Connection, error: errors.CacheError): void {
     if (call instanceof Repeat) return call.reject(error);
+    if (error.metadata.clock_id) call.isDryRun = false;
     const isResend = error.metadata.resend || error.metadata.clock_id || error.reason === "ANSWER_TOO_LARGE";
     if (!isResend) {
       if (!RETRYABLE.has(error.reason) && !(call.isInDoubt && error.reason === "OVERLOADED")) {
