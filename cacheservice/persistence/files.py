@@ -51,12 +51,15 @@ SNAPSHOT: Final = ".snapshot"
 JOURNAL: Final = ".journal"
 UNFINISHED: Final = ".unfinished"
 GAP: Final = ".gap"
+"""Marks files that may lack acknowledged writes with `journal = "write"`."""
+FAILED: Final = ".failed"
+"""Marks a journal that has lost records to a disk error. Those with `journal = "write"` were refused."""
 LOCK: Final = "lock"
 INTENTS: Final = "intents"
 PROBE: Final = f"probe{UNFINISHED}"
 DIGITS: Final = 15
 
-_NUMBERED: Final = re.compile(rf"([0-9]{{{DIGITS},}})\.(?:snapshot|journal|unfinished|gap)")
+_NUMBERED: Final = re.compile(rf"([0-9]{{{DIGITS},}})\.(?:snapshot|journal|unfinished|gap|failed)")
 _RECEIPT: Final = re.compile(r"receipt-[0-9]+-[0-9a-f]{16}-[0-9a-f]{16}|oldest-[0-9]+")
 """Names of receipts, and of the marker that earlier versions had instead, which matches no file."""
 _OBSOLETE: Final = ("companions.json", "outlived.json")
@@ -137,9 +140,9 @@ class Inventory:
         numbers = [number_of(path) + 1 for path in self._path.iterdir() if _NUMBERED.fullmatch(path.name)]
         return max(numbers, default=0)
 
-    def gaps(self) -> list[Path]:
+    def gaps(self, suffix: str = GAP) -> list[Path]:
         """Returns the files that mark gaps in the journal. Raises OSError."""
-        found = (path for path in self._path.iterdir() if path.suffix == GAP)
+        found = (path for path in self._path.iterdir() if path.suffix == suffix)
         return [path for path in found if _NUMBERED.fullmatch(path.name) and _is_empty(path)]
 
     def clean_up(self) -> None:
@@ -244,7 +247,7 @@ class Inventory:
                     self.passed_over[path] = str(error)
                 except (InvalidFile, OSError) as error:
                     unusable[path] = reason_of(error)
-            elif not (_NUMBERED.fullmatch(path.name) and path.suffix == GAP and _is_empty(path)):
+            elif not (_NUMBERED.fullmatch(path.name) and path.suffix in (GAP, FAILED) and _is_empty(path)):
                 self.passed_over[path] = f"a node reads only NUMBER{SNAPSHOT} and NUMBER{JOURNAL}"
         self._classify(origins, receipts, unusable)
         self._leftovers += receipts.difference(self._receipts.values())
@@ -654,18 +657,18 @@ class DataFolder:
                 raise
         return writer
 
-    def mark_gap(self, taken: SnapshotTime) -> bool:
+    def mark_gap(self, taken: SnapshotTime, suffix: str = GAP) -> bool:
         """Creates an empty marker file: the journal lacks changes up to `taken`. Returns False on errors."""
         with suppress(OSError):
-            path = self._path / f"{self._next_name(taken)}{GAP}"
+            path = self._path / f"{self._next_name(taken)}{suffix}"
             create_private(path).close()
-            self._remove_gaps(path)
+            self._remove_gaps(path, suffix)
             sync_folder(self._path)
             return True
         return False
 
     def has_gap(self) -> bool:
-        """Whether the journal has lost changes, or a needed file is missing, skipped or from elsewhere."""
+        """Whether there is a GAP marker, or a needed file is missing, skipped or from elsewhere."""
         inventory = self.inventory
         since = max(map(number_of, inventory.restorable(SNAPSHOT)), default=0)
         listed = {self._path / name for name in self.manifest.content.files}
@@ -741,7 +744,8 @@ class DataFolder:
         sync_folder(self._path)
         self.add_to_manifest(path, version)
         self.inventory.remove_before(number_of(self._snapshots()[-self._kept :][0]))
-        self._remove_gaps(path)
+        self._remove_gaps(path, GAP)
+        self._remove_gaps(path, FAILED)
         return path, footer
 
     def discard(self, writer: SnapshotWriter) -> None:
@@ -781,8 +785,8 @@ class DataFolder:
     def _next_name(self, taken: SnapshotTime) -> str:
         return f"{max(taken.wall_ms, self.inventory.next_number()):0{DIGITS}}"
 
-    def _remove_gaps(self, before: Path) -> None:
-        for path in self.inventory.gaps():
+    def _remove_gaps(self, before: Path, suffix: str) -> None:
+        for path in self.inventory.gaps(suffix):
             if number_of(path) < number_of(before):
                 path.unlink(missing_ok=True)
 

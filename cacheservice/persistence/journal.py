@@ -13,7 +13,7 @@ from functools import partial
 from cacheservice.clock import Clock
 from cacheservice.node.shard.journal import Journal, PendingRecords
 from cacheservice.persistence.blocks import SnapshotTime, blocks_of
-from cacheservice.persistence.files import DataFolder, VolumeFull, number_of
+from cacheservice.persistence.files import FAILED, DataFolder, VolumeFull, number_of
 from cacheservice.persistence.format import JournalWriter, SnapshotWriter
 from cacheservice.persistence.intent_log import IntentLog
 from cacheservice.persistence.threads import run_in
@@ -45,7 +45,8 @@ class JournalStats:
 class JournalFlusher:
     """Flushes pending journal records to disk, starting a new file at each snapshot and after each error.
 
-    When the disk recovers from a failure, it requests a snapshot to cover the lost changes.
+    When the disk recovers from a failure, it requests a snapshot to cover the lost changes. The journal
+    counts as failing until then: a retry would be confirmed for a change that is only in memory.
     """
 
     def __init__(
@@ -77,6 +78,8 @@ class JournalFlusher:
         self._flushing = asyncio.Lock()
         self._committing: asyncio.Task[None] | None = None
         self._retry_at = 0.0
+        """The event loop time at which a failed disk is tried again; 0 while it works."""
+        self._has_failed_since_snapshot_began = True
         self._wall_offset_ms = clock.wall_ms() - clock.now_ms()
         """Lead of the wall clock over the monotonic one when the time was last saved."""
         self._number = 0
@@ -102,6 +105,16 @@ class JournalFlusher:
         async with self._lock:
             await self._open(snapshot if number_of(snapshot.path) > self._number else None)
             self._stats.size = 0
+            self._has_failed_since_snapshot_began = self._retry_at > 0
+        if self._retry_at:
+            await self._mark_failed()
+
+    def snapshot_written(self) -> None:
+        """Ends a failure, if the snapshot of the last `begin_next` covers all lost records."""
+        if self._journal.failure and not self._has_failed_since_snapshot_began:
+            self._journal.failure = ""
+            self._stats.is_failing = False
+            _log.warning("the journal works again, after %d changes were lost", self._stats.lost)
 
     async def run(self) -> None:
         """Flushes whenever a caller waits for durability, and every FLUSH_SECONDS. Never returns."""
@@ -133,11 +146,11 @@ class JournalFlusher:
             self._intent_log.flushed()
 
     async def _flush_records(self, records: PendingRecords) -> None:
-        is_due = self._journal.failure and asyncio.get_running_loop().time() >= self._retry_at
-        if self._journal.failure and not is_due:
+        is_due = 0 < self._retry_at <= asyncio.get_running_loop().time()
+        if self._retry_at and not is_due:
             self._drop(records)
         elif not (records.size or records.needs_time or is_due or self._has_clock_stepped()):
-            records.settle()
+            records.settle(self._journal.failure)
         else:
             committing = self._committing = asyncio.create_task(self._commit(records))
             done, _ = await asyncio.wait((committing,), timeout=STUCK_SECONDS)
@@ -154,20 +167,17 @@ class JournalFlusher:
                 await self._append(records)
         except OSError as error:
             self._failed(error)
-            self._journal.is_gap_recorded = await self._mark_gap()
+            await self._mark_failed()
             self._drop(records)
             return
-        records.settle()
-        if self._journal.failure:
-            self._journal.failure = ""
-            self._journal.is_gap_recorded = False
-            self._stats.is_failing = False
-            await self._mark_gap()
+        records.settle(self._journal.failure)
+        if self._retry_at:
+            await self._mark_failed()
+            self._retry_at = 0.0
             self._needs_snapshot.set()
-            _log.warning("the journal works again, after %d changes were lost", self._stats.lost)
 
-    async def _mark_gap(self) -> bool:
-        return await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock)))
+    async def _mark_failed(self) -> None:
+        await run_in(self._thread, partial(self._folder.mark_gap, SnapshotTime.of(self._clock), FAILED))
 
     def _has_clock_stepped(self) -> bool:
         return abs(self._clock.wall_ms() - self._clock.now_ms() - self._wall_offset_ms) >= CLOCK_STEP_MS
@@ -226,13 +236,13 @@ class JournalFlusher:
 
     def _failed(self, error: OSError) -> None:
         reason = error.strerror or str(error)
-        if not self._journal.failure:
+        if not self._retry_at:
             _log.error("the journal cannot be written; writes that must be durable are refused: %s", reason)
             if isinstance(error, VolumeFull):
                 self._needs_snapshot.set()
         self._journal.failure = reason
         self._stats.failed += 1
-        self._stats.is_failing = True
+        self._stats.is_failing = self._has_failed_since_snapshot_began = True
         self._retry_at = asyncio.get_running_loop().time() + RETRY_SECONDS
 
     def _drop(self, records: PendingRecords) -> None:

@@ -33,6 +33,7 @@ from cacheservice.persistence.blocks import (
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.disk_clock import DiskClock, Uptime
 from cacheservice.persistence.files import (
+    FAILED,
     JOURNAL,
     DataFolder,
     UnusableFiles,
@@ -295,6 +296,11 @@ class Restorer:
         manifest = folder.manifest.content
         restored = FINAL if manifest.is_final else manifest.version or self.snapshot_ms
         has_gap = await self._check_gap(node, folder)
+        try:
+            if await in_thread(folder.inventory.gaps, FAILED):
+                restored = min(restored, INCOMPLETE)
+        except OSError as error:
+            raise startup_error({"its folder": reason_of(error)}) from None
         await self._open_intent_log(node.shard, folder.intents_path)
         if node.regions is not None:
             node.regions.was_empty = manifest.is_final and manifest.is_outbox_empty

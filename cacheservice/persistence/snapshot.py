@@ -55,6 +55,8 @@ FINAL_SNAPSHOT_SECONDS = 20.0
 CANCEL_SECONDS = 1.0
 """Time to wait for a cancelled snapshot or restore to end."""
 UNSETTLED_PAUSE_SECONDS = 1.0
+FAILING_PAUSE_SECONDS = 30.0
+"""Longest pause between snapshots while the journal fails, because only a snapshot ends that."""
 AFTER_HANDOFF_SECONDS = 30.0
 """Time from a handoff to an extra snapshot, because the last one lacks the entries that were taken over."""
 
@@ -334,6 +336,8 @@ class Snapshots:
             pause = self._seconds if is_due else UNSETTLED_PAUSE_SECONDS
             if is_due:
                 await self._write_or_log(node)
+                if self.stats.journal.is_failing:
+                    pause = min(pause, FAILING_PAUSE_SECONDS)
         await asyncio.Event().wait()
 
     async def write(self, node: Node) -> SnapshotInfo:
@@ -419,8 +423,7 @@ class Snapshots:
                 [writer] = begun
                 if self._journal is not None:
                     await self._journal.begin_next(writer)
-                has_gap = node.agreement.has_journal_gap or self.stats.journal.is_failing
-                if has_gap and node.shard.namespaces.strictest_journal():
+                if node.agreement.has_journal_gap and node.shard.namespaces.strictest_journal():
                     await in_thread(folder.mark_gap, taken)  # This snapshot does not close the gap.
                 version = node.shard.next_version()  # Above all in the journals that this snapshot replaces.
                 async with aclosing(capture(node.shard, self._clock, dictionaries, yield_cpu)) as blocks:
@@ -443,6 +446,7 @@ class Snapshots:
         if intent_log := self.restorer.intent_log:
             intent_log.snapshot_written(path)
         if self._journal is not None:
+            self._journal.snapshot_written()
             # Until then, a restore would leave out the journaled keys that were written last.
             await asyncio.shield(self._journal.flush())
         self.stats.written += 1

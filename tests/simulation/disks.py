@@ -12,7 +12,7 @@ from random import Random
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import VoteStorage
-from cacheservice.node.cluster.configuration import FINAL, Vote
+from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Vote
 from cacheservice.node.node import Node
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
@@ -170,8 +170,10 @@ class Disks:
             taken, sorted(blocks), [*dictionaries.values()], version, reading
         )
         del journals[: max(0, begun - 1)]
-        if self._gaps.get(node.node_id) is gap and not node.agreement.has_journal_gap:
+        if self._gaps.get(node.node_id) is gap:
             self._gaps.pop(node.node_id, None)
+            if node.shard.journal is not None:
+                node.shard.journal.failure = ""
         if stop.observe(node.ownership.configuration):
             self._final.add(node.node_id)
 
@@ -187,15 +189,16 @@ class Disks:
             await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
             while node.node_id in self.hung:
                 await asyncio.sleep(FLUSH_SECONDS)
-            journal.failure = "no space left on device" if node.node_id in self.full else ""
-            journal.is_gap_recorded = bool(journal.failure)
-            if journal.failure:
+            if node.node_id in self.full:
+                journal.failure = "no space left on device"
                 self._gaps[node.node_id] = object()
             elif notes.size or notes.needs_time:
                 saved = self.journals[node.node_id][-1]
                 saved.blocks.extend(blocks)
                 saved.duration_ms = clock.now_ms() - saved.taken.now_ms
             notes.settle(journal.failure)
+            if journal.failure and node.node_id not in self.full:
+                await self.write(node, clock)
 
     async def restore(self, node: Node, clock: Clock, members: Callable[[], Collection[Member]]) -> str:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
@@ -218,8 +221,8 @@ class Disks:
         if snapshot := self.snapshots.get(node_id):
             restored = FINAL if node_id in self._final else snapshot.version
         await recovery.finish(
-            restored,
-            has_gap=node_id in self._gaps,
+            min(restored, INCOMPLETE) if node_id in self._gaps else restored,
+            has_gap=False,
             allows_stale=self.restores_after_crash,
             wait_ms=WAIT_SECONDS * 1_000,
         )

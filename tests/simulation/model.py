@@ -7,7 +7,7 @@ import json
 from collections.abc import Sequence
 from random import Random
 
-from cacheservice.errors import CacheServiceError, Unavailable
+from cacheservice.errors import CacheServiceError, NotOnDisk, Unavailable
 from cacheservice.node.operations import (
     Delete,
     DeleteResult,
@@ -132,7 +132,7 @@ class ModelClient:
                 done = await asyncio.shield(
                     node.spawn(node.node.invalidations.invalidate(kind, pattern, 1_000))
                 )
-        except (TimeoutError, asyncio.CancelledError, Unavailable):
+        except (TimeoutError, asyncio.CancelledError, Unavailable, NotOnDisk):
             if self._is_cancelled():
                 raise
             done = None

@@ -24,6 +24,7 @@ from enum import IntEnum
 from cacheservice.clock import LOGICAL_BITS
 from cacheservice.node.cluster.configuration import (
     FINAL,
+    INCOMPLETE,
     MAX_FORKS,
     MIN_STRICT_COPIES,
     SEPARATELY_FOUNDED,
@@ -182,7 +183,7 @@ class _Standing(IntEnum):
     RESTARTED = 2
     ABSENT = 3
     INCOMPLETE = 4
-    """Restarted with a journal that lacks writes, which an absent node may have."""
+    """Restarted with files that lack volatile entries, which an absent node may have."""
     LOST = 5
 
 
@@ -532,13 +533,14 @@ class _Succession:
                 return rank, _Standing.ABSENT
             if guarantee is Guarantee.VOLATILE and node_id not in self._running:
                 status = self._present[node_id]
-                kind = _Standing.INCOMPLETE if status.has_journal_gap else _Standing.RESTARTED
+                kind = _Standing.INCOMPLETE if status.restored == INCOMPLETE else _Standing.RESTARTED
                 return rank, kind, -status.restored, 0 if status.restored == FINAL else seats[node_id].disk
             if node_id not in self._running or placed.term < min(self._last.term, seats[node_id].joined):
                 # Journals differ by the writes that were in flight, so all but one are compared.
                 # A clock that is ahead has expired entries early, which the others must not drop too.
-                uncertain_ms = self._present[node_id].uncertain_ms
-                return rank, _Standing.RESTARTED, uncertain_ms, seats[node_id].disk
+                status = self._present[node_id]
+                is_incomplete = status.restored == INCOMPLETE
+                return rank, _Standing.RESTARTED, status.uncertain_ms, is_incomplete, seats[node_id].disk
             return rank, _Standing.REJOINED if seats[node_id].joined == self._term else _Standing.UNBROKEN
 
         order = sorted(set(map(standing, placed.ranks)))

@@ -204,7 +204,9 @@ class Handoff:
         if (journal := self._shard.journal) is not None:
             journal.record_time()
             failure: str = await resolve(journal.wait_durable("", TIMEOUT_MS, lambda _, failure: failure))
-            if failure and not journal.is_gap_recorded and len(self._ownership.configuration.placements) > 1:
+            current = self._ownership.configuration
+            stays = any(place.node_id == self._node_id for place in current.target)
+            if failure and stays and len(current.seats) > 1 and len(current.placements) > 1:
                 raise PeerUnreachable(self._node_id, failure, maybe_executed=False)
 
     def _check(self, term: int) -> None:

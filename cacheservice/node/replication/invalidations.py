@@ -275,7 +275,10 @@ class Invalidations:
         await self._until_excluded(failed, max(give_up_at, announcement.closed_at), term)
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
-        applied = {self._node_id: Applied(await sweep, await self._disk_error(fences, durable)), **remote}
+        applied = {self._node_id: await self._applied(await sweep, fences, durable), **remote}
+        if any(each.is_unsaved for each in applied.values()):
+            saved = {node_id for node_id, each in applied.items() if not each.is_unsaved}
+            await self._save_version(fences[0].version, saved, max(give_up_at, announcement.closed_at))
         if any(map(self._ownership.configuration.refuses_keys, covered)):
             is_applied = is_complete and all(map(self._may_fence, covered))
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
@@ -283,13 +286,29 @@ class Invalidations:
                 "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry",
                 **({INVALIDATION_KEY: APPLIED} if is_applied else {}),
             )
-        for node_id, (_, disk_error) in applied.items():
+        for node_id, (_, disk_error, _) in applied.items():
             if disk_error and is_complete:
                 reason = f"invalidated, but not on the disk of {node_id}: {disk_error}"
                 raise NotOnDisk(reason, **{INVALIDATION_KEY: APPLIED})
         removed = sum(each.removed for each in applied.values())
         unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
         return InvalidationResult(removed, tuple(unreachable)), is_complete
+
+    async def _save_version(self, version: int, saved: set[str], deadline: int) -> None:
+        """Ensures that any majority restarts above a fence's version, which only the `saved` nodes have.
+
+        Otherwise the fence could remove their later writes. A new term puts a higher version into the votes,
+        which need no free space.
+        """
+        ownership = self._ownership
+        voters = (dict(placed.voters[-1]).keys() for placed in ownership.configuration.placements.values())
+        if all(len(each) == 1 or 2 * len(each & saved) >= len(each) for each in voters):
+            return
+        while ownership.first_version <= version:
+            if self._clock.now_ms() >= deadline:
+                raise NotReady("invalidated, but most disks fail, and no new term has begun in time")
+            self._agreement.end_term(ownership.term, self._node_id)
+            await self._agreement.changed(deadline - self._clock.now_ms())
 
     def _require_available(self, fences: list[Fence]) -> set[Guarantee]:
         """Returns the guarantees that fences of one kind cover, or raises NoOwnerReachable."""
@@ -366,21 +385,19 @@ class Invalidations:
         # The sweep of a known fence, or of a later one, may not have ended.
         if has_known and self._shard.running_sweeps:
             await asyncio.wait(self._shard.running_sweeps)
-        return Applied(removed, await self._disk_error(fences, durable))
+        return await self._applied(removed, fences, durable)
 
-    async def _disk_error(self, fences: Sequence[Fence], durable: Deferred[str] | None) -> str:
-        """Returns `Applied.disk_error`. Raises NotReady if a disk that has not failed yet is too slow.
-
-        A recorded gap is no excuse: the disk's entries count again once it is the last that is up to date.
-        """
+    async def _applied(self, removed: int, fences: Sequence[Fence], durable: Deferred[str] | None) -> Applied:
+        """Waits for the disk. Raises NotReady if one that has not failed yet is too slow."""
         journal = self._shard.journal
         if journal is None or durable is None:
-            return ""
+            return Applied(removed)
         if not (failure := journal.failure):
             await durable.future
             if (failure := durable.result()) and not journal.failure:
                 raise NotReady(f"invalidated, but not yet on the disk of {self._node_id}: {failure}")
-        return failure if failure and any(map(journal.may_hold, fences)) else ""
+        disk_error = failure if failure and any(map(journal.may_hold, fences)) else ""
+        return Applied(removed, disk_error, is_unsaved=bool(failure))
 
     def _wait_durable(self, fences: list[Fence], timeout_ms: int) -> Deferred[str] | None:
         """Waits for recorded fences to be journaled; the result is any disk error. None if not required."""

@@ -90,7 +90,7 @@ class Replica:
                 versions[row] = 0  # Asks for the whole entry, which will replace the one here.
         if journal is None or not journal.needs_sync(keys):
             return versions
-        return journal.wait_durable(versions, timeout_ms, partial(_skip_not_durable, journal, keys))
+        return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
 
     def _merge(self, changes: Sequence[Change]) -> list[int]:
         if not self._ownership.is_stable and self._has_offers():
@@ -245,11 +245,3 @@ def _reject_not_durable(
     """Replaces by NOT_DURABLE the versions of the entries that had to be durable, after a failed sync."""
     not_durable = journal.errors(keys, failure)
     return [NOT_DURABLE if row in not_durable else version for row, version in enumerate(versions)]
-
-
-def _skip_not_durable(journal: Journal, keys: Sequence[str], versions: list[int], failure: str) -> list[int]:
-    """Lets writes succeed without this replica, but only if it will not count as in sync after a crash."""
-    if not journal.is_gap_recorded:
-        return _reject_not_durable(journal, keys, versions, failure)
-    skipped = journal.errors(keys, failure)
-    return [0 if row in skipped and each != NOT_DURABLE else each for row, each in enumerate(versions)]

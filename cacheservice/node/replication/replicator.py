@@ -351,8 +351,7 @@ class Replicator:
                 if isinstance(count, int):
                     write.acks[row] = count + 1
             elif version == NOT_DURABLE:
-                reason = f"written, but not to the disk of {node_id}; check its disk, clock and size limits"
-                self._fail(write, row, NotOnDisk(reason))
+                self._not_durable(write, row, node_id)
             elif change.patch is not None or change.kind == CHECK:
                 again.append(row)
             elif self._ownership.is_strict(change.key):
@@ -380,6 +379,18 @@ class Replicator:
             room -= state.size
             states.append(check if check is not None and room < 0 and states else state)
         return states
+
+    def _not_durable(self, write: _Write, row: int, node_id: str) -> None:
+        """Fails a change that is not on a replica's disk. A hint must not keep that node from leaving."""
+        key = write.changes[row].key
+        holders = self._ownership.holders(key)
+        error = NotOnDisk(f"written, but not to the disk of {node_id}; check its disk, clock and size limits")
+        is_leaving = node_id in holders.in_sync and node_id not in holders.targets
+        if is_leaving and key not in self._shard.unconfirmed.by_key:
+            write.acks[row] = error
+            self.failures += 1
+        else:
+            self._fail(write, row, error)
 
     def _refused_strict(self, write: _Write, row: int, node_id: str) -> None:
         """Fails a strict change for which a replica has no room, unless it need only confirm the term.

@@ -101,9 +101,10 @@ class Journal:
 
     def __init__(self, node_id: str, namespaces: Namespaces, tags: DurableTags) -> None:
         self.failure = ""
-        """The current disk error; empty while the journal can be written."""
-        self.is_gap_recorded = False
-        """Whether the disk marks the journal as incomplete, so that it is not trusted after a restart."""
+        """The last disk error, until a snapshot covers the records that were lost; otherwise empty.
+
+        Meanwhile the node confirms nothing with `journal = "write"`, so its disk lacks no acknowledged write.
+        """
         self.sync_requested = asyncio.Event()
         """Set while a caller waits for the pending records to become durable."""
         self._node_id = node_id

@@ -204,6 +204,8 @@ class Applied(NamedTuple):
     """Number of those of which it is the primary."""
     disk_error: str = ""
     """Set if its disk fails, and may still have covered entries with `journal = "write"`."""
+    is_unsaved: bool = False
+    """Whether its disk fails, and lacks fences that concern such namespaces, with or without entries."""
 
 
 def covered_policies(fence: Fence, namespaces: Namespaces) -> list[NamespacePolicy]:

@@ -131,8 +131,8 @@ class PeerServicer:
         self.requests.check(request.invalidate.header)
         decode.batch_size("fences", request.invalidate.fences)
         fences = list(map(peer_codec.fence_from_proto, request.invalidate.fences))
-        removed, disk_error = await self._node.invalidations.apply(fences)
-        return _Response(invalidate=peer_pb2.InvalidateResponse(removed=removed, disk_error=disk_error))
+        applied = await self._node.invalidations.apply(fences)
+        return _Response(invalidate=peer_pb2.InvalidateResponse(**applied._asdict()))
 
     async def _regions(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         node, sent = self._node, request.regions

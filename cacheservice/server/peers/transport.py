@@ -278,7 +278,7 @@ class GrpcTransport:
         rows = list(map(peer_codec.fence_to_proto, fences))
         request = PeerRequest("", rows, 0, timeout_ms, to_request, lambda response: [response.invalidate])
         [applied] = await self._call_or_unreachable(node_id, request, REPLICATION)
-        return Applied(applied.removed, applied.disk_error)
+        return Applied(applied.removed, applied.disk_error, applied.is_unsaved)
 
     async def scan(
         self,

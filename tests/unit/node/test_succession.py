@@ -312,7 +312,7 @@ def test_a_fuller_cluster_on_one_machine_yields_to_an_earlier_one(founders: str,
 def test_a_journal_with_a_gap_does_not_outrank_a_node_that_is_yet_to_restart() -> None:
     nodes = Nodes("abc")
     nodes.update("ab", process=1, restored=1)
-    nodes.update("a", has_journal_gap=True)
+    nodes.update("b", restored=2)
     assert nodes.elect("ab").volatile.in_sync(["a", "c"]) == ["c"]
 
 

@@ -265,7 +265,7 @@ async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder:
             found = await client.get_many(["cart:1", "cart:2", "page:1"])
             assert found == {"cart:1": b"2", "page:1": b"2"}
             assert stats.is_failing
-            await until(lambda: any(folder.rglob("*.gap")))
+            await until(lambda: any(folder.rglob("*.failed")))
         await until(lambda: not stats.is_failing)
         assert stats.lost >= 1
         assert stats.failed >= 1
@@ -277,20 +277,25 @@ async def test_a_full_disk_refuses_what_has_to_be_on_it_and_nothing_else(folder:
 
 
 @pytest.mark.slow
-async def test_a_node_whose_journal_has_a_gap_reports_it_until_it_has_a_snapshot(folder: Path) -> None:
-    def has_gap() -> bool:
-        return DataFolder(folder / "n1", settings.cluster_id, "n1", 2, 1).has_gap()
-
-    settings = Settings(**TEST_SETTINGS)
+async def test_a_journal_fails_until_a_snapshot_has_what_it_lost(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with AsyncExitStack() as stack:
-        _, client = await serving(stack, folder, journal="write")
-        with limited(resource.RLIMIT_FSIZE, 0):
-            with pytest.raises(NotOnDisk):
-                await client.set("cart:1", b"1")
-            await until(lambda: any(folder.rglob("*.gap")))
-            assert has_gap()
-        await until(lambda: not any(folder.rglob("*.gap")))
-    assert not has_gap()
+        server, client = await serving(stack, folder, journal="write")
+        await client.set("cart:1", b"1")
+        requested = asyncio.Event()
+        monkeypatch.setattr(server._snapshots._journal, "_needs_snapshot", requested)
+        with limited(resource.RLIMIT_FSIZE, 0), pytest.raises(NotOnDisk):
+            await client.delete("cart:1")
+        await until(lambda: any(folder.rglob("*.failed")))
+        assert not DataFolder(folder / "n1", Settings(**TEST_SETTINGS).cluster_id, "n1", 2, 1).has_gap()
+        await requested.wait()
+        with pytest.raises(NotOnDisk):
+            await client.delete("cart:1")
+        await snapshot(server, client)
+        await client.delete("cart:1")
+        await until(lambda: not any(folder.rglob("*.failed")))
+        assert await left_by(folder) == {}
 
 
 @pytest.mark.slow

@@ -1,0 +1,136 @@
+"""Keys with `journal = "write"` keep their promises when a disk fills up and its node then crashes."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from cacheservice.errors import NotOnDisk
+from cacheservice.node.operations import Delete, Get, Operation, Set
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from tests.simulation.test_partitions import call, invalidate_tag, key_of, simulate
+from tests.simulation.world import World
+
+pytestmark = pytest.mark.slow
+
+JOURNALED = Namespaces(NamespacePolicy(journal=JournalMode.WRITE))
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture(autouse=True)
+def short_tombstones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.node.shard.tombstones.TOMBSTONE_MS", 1_000)
+
+
+async def restart(world: World, *node_ids: str) -> None:
+    """Crashes all nodes, and starts the given ones with working disks."""
+    for node_id in list(world.nodes):
+        world.crash(node_id)
+    world.disks.full.clear()
+    for node_id in node_ids:
+        world.start(node_id)
+    await world.until_whole(120)
+
+
+async def snapshot(world: World, *node_ids: str) -> None:
+    """Replaces the nodes' journals, once the tombstones have expired."""
+    await asyncio.sleep(2)
+    for host in (world.nodes[node_id] for node_id in node_ids):
+        await host.spawn(world.disks.write(host.node, host.clock))
+
+
+def removal(key: str, kind: str) -> Operation:
+    return Delete(key) if kind == "delete" else Set(key, b"new", ttl_ms=10)
+
+
+@pytest.mark.parametrize("kind", ["delete", "overwrite"])
+@pytest.mark.parametrize("recovers", [False, True])
+def test_a_full_replica_undoes_no_acknowledged_write(kind: str, recovers: bool) -> None:
+    async def story(world: World) -> None:
+        key, primary = key_of(world, "n1", "n2"), world.nodes["n1"]
+        await call(world, "n1", Set(key, b"old"))
+        world.disks.full.add("n2")
+        [result] = await primary.spawn(primary.serve(removal(key, kind), 2_000))
+        if recovers:
+            world.disks.full.clear()
+            result = await call(world, "n1", removal(key, kind))
+        await snapshot(world, "n1")
+        world.crash("n1")
+        await asyncio.sleep(2)
+        await restart(world, "n1", "n2", "n3")
+        assert isinstance(result, NotOnDisk) or not (await call(world, "n1", Get(key))).value
+
+    simulate(3, story, JOURNALED)
+
+
+@pytest.mark.parametrize("kind", ["delete", "overwrite"])
+def test_the_last_holder_stays_up_to_date_when_its_disk_fills(kind: str) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n2")
+        await call(world, "n1", Set(key, b"old"))
+        world.crash("n1")
+        await call(world, "n2", removal(key, kind))
+        await snapshot(world, "n2", "n3")
+        world.disks.full.add("n2")
+        await asyncio.sleep(1)
+        await restart(world, "n1", "n2", "n3")
+        assert not (await call(world, "n1", Get(key))).value
+
+    simulate(3, story, JOURNALED)
+
+
+def test_a_node_with_a_full_disk_can_be_drained() -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n2", "n1")
+        await call(world, "n1", Set(key, b"old"))
+        world.disks.full.add("n2")
+        host = world.nodes["n1"]
+        [result] = await host.spawn(host.serve(Set(key_of(world, "n1", "n2"), b"v"), 2_000))
+        assert isinstance(result, NotOnDisk)
+        async with asyncio.timeout(20):
+            await world.drain(world.nodes["n2"])
+        assert (await call(world, "n1", Get(key))).value == b"old"
+        await call(world, "n1", Delete(key))
+
+    simulate(3, story, JOURNALED)
+
+
+@pytest.mark.parametrize("old_tag", ["t", "other"])
+def test_a_fence_that_most_disks_lack_removes_no_later_write(old_tag: str) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n2", "n3")
+        await call(world, "n1", Set(key, b"old", tags=(old_tag,)))
+        world.disks.full.update(("n2", "n3"))
+        await asyncio.sleep(2)
+        with suppress(NotOnDisk):
+            await invalidate_tag(world, "t")
+        world.clock_steps_ms.update(n2=-HOUR_MS, n3=-HOUR_MS)
+        await restart(world, "n2", "n3")
+        await call(world, "n2", Set(key, b"new", tags=("t",)))
+        world.start("n1")
+        await world.until_whole(60)
+        assert (await call(world, "n2", Get(key))).value == b"new"
+
+    simulate(3, story, JOURNALED)
+
+
+@pytest.mark.parametrize("is_stale_kept", [False, True])
+def test_forgetting_the_last_holder_serves_the_newest_remaining_copy(is_stale_kept: bool) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n2")
+        await call(world, "n1", Set(key, b"old"))
+        world.crash("n1")
+        await call(world, "n2", Delete(key))
+        await snapshot(world, "n3")
+        lost = ["n2"] if is_stale_kept else ["n1", "n2"]
+        for node_id in lost:
+            world.disks.lose(node_id)
+        await restart(world, "n1", "n2", "n3")
+        host = world.nodes["n3"]
+        assert isinstance((await host.spawn(host.serve(Get(key), 1_000)))[0], Exception)
+        assert await host.spawn(host.node.agreement.forget(lost))
+        assert bool((await call(world, "n3", Get(key))).value) == is_stale_kept
+
+    simulate(3, story, JOURNALED)
