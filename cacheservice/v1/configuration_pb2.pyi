@@ -69,22 +69,26 @@ class Seat(_message.Message):
     PROCESS_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     JOINED_FIELD_NUMBER: _builtins.int
+    IS_UNSAVED_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Identifies its process; 0 while it is expected back after a restart of all nodes."""
     disk: _builtins.int
     """Identifies its data directory; equal to `process` if it has none."""
     joined: _builtins.int
     """The term since which it has been a member; 0 while it is excluded."""
+    is_unsaved: _builtins.bool
+    """Whether it could not save its vote for the term `joined`."""
     def __init__(
         self,
         *,
         process: _builtins.int = ...,
         disk: _builtins.int = ...,
         joined: _builtins.int = ...,
+        is_unsaved: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "joined", b"joined", "process", b"process"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "is_unsaved", b"is_unsaved", "joined", b"joined", "process", b"process"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,8 @@ class Seat(NamedTuple):
     """Identifies the node's data directory. Equal to `process` if the node has none."""
     joined: int
     """The term since which the node has been a member without interruption; 0 while it is excluded."""
+    is_unsaved: bool = False
+    """Whether the node could not save its vote for the term `joined`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -486,7 +486,8 @@ class _Succession:
         for node_id, status in self._present.items():
             joined = self._last.seats[node_id].joined if node_id in unbroken else 0
             has_joined = 0 < joined <= status.vote.accepted.term  # `_has_gap` relies on this.
-            seats[node_id] = Seat(status.process, status.disk, joined if has_joined else self._term)
+            new = Seat(status.process, status.disk, self._term, is_unsaved=not status.is_vote_saved)
+            seats[node_id] = self._last.seats[node_id] if has_joined else new
         return dict(sorted(seats.items()))
 
     def _target(self, seats: Mapping[str, Seat]) -> tuple[RingMember, ...]:
@@ -513,7 +514,9 @@ class _Succession:
         # A member has accepted the term in which it joined, unless an older copy of its disk was put back.
         seat = self._last.seats.get(node_id)
         return status.has_journal_gap or (
-            seat is not None and status.vote.accepted.term < seat.joined < self._last.term
+            seat is not None
+            and not seat.is_unsaved
+            and status.vote.accepted.term < seat.joined < self._last.term
         )
 
     def _ranked(self, guarantee: Guarantee, placed: Placement, seats: Mapping[str, Seat]) -> Placement:

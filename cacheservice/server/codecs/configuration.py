@@ -143,7 +143,7 @@ def _configuration(message: pb.Configuration) -> Configuration:
         message.term,
         message.first_version,
         {
-            node_id: Seat(seat.process, seat.disk, seat.joined)
+            node_id: Seat(seat.process, seat.disk, seat.joined, seat.is_unsaved)
             for node_id, seat in sorted(message.seats.items())
         },
         _ring(message.target),

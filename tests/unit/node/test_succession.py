@@ -342,3 +342,16 @@ def test_a_single_voter_must_save_its_vote_to_admit_others() -> None:
     nodes.update("a", is_vote_saved=False)
     assert DURABLE in served(nodes.draft("a"))
     assert DURABLE not in served(nodes.draft("abc"))
+
+
+@pytest.mark.parametrize("is_vote_saved", [False, True])
+def test_an_old_vote_shows_an_old_disk_only_if_a_later_one_was_saved(is_vote_saved: bool) -> None:
+    nodes = Nodes("abcde")
+    nodes.elect("bcde")
+    on_disk = nodes.statuses["b"].vote
+    nodes.elect("cde")
+    nodes.update("b", is_vote_saved=is_vote_saved)
+    nodes.elect("bcde")
+    nodes.elect("bcde")
+    nodes.update("b", process=1, vote=on_disk, is_vote_saved=True)
+    assert nodes.elect("abcde").placements[DURABLE].in_sync("ab") == ([] if is_vote_saved else ["b"])
