@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import ceil
 
 from cacheservice.clock import Clock
 from cacheservice.node.shard.journal import Journal, PendingRecords
@@ -153,11 +154,11 @@ class JournalFlusher:
             records.settle(self._journal.failure)
         else:
             committing = self._committing = asyncio.create_task(self._commit(records))
-            done, _ = await asyncio.wait((committing,), timeout=STUCK_SECONDS)
+            done = await _finishes(committing, STUCK_SECONDS)
             while not done:
                 self._failed(TimeoutError(f"no response within {STUCK_SECONDS:g} s"))
                 self._drop(records)
-                done, _ = await asyncio.wait((committing,), timeout=FLUSH_SECONDS)
+                done = await _finishes(committing, FLUSH_SECONDS)
                 records = PendingRecords() if done else self._journal.take()
             committing.result()
 
@@ -250,3 +251,12 @@ class JournalFlusher:
         if records.size:
             self._intent_log.mark_gap()
         records.settle(self._journal.failure)
+
+
+async def _finishes(task: asyncio.Task[None], seconds: float) -> bool:
+    """Whether the task ends in time. Waits in steps, so that a pause of this process uses up only one."""
+    for _ in range(ceil(seconds / FLUSH_SECONDS)):
+        await asyncio.wait((task,), timeout=FLUSH_SECONDS)
+        if task.done():
+            return True
+    return False

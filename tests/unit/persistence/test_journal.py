@@ -7,6 +7,7 @@ import gc
 import resource
 import shutil
 import threading
+import time
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -69,6 +70,28 @@ def snapshots_in(folder: Path) -> list[Path]:
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     return tmp_path / "data"
+
+
+@pytest.mark.slow
+async def test_a_disk_that_hangs_fails_the_journal_but_a_paused_process_does_not(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with AsyncExitStack() as stack:
+        server, _ = await serving(stack, folder)
+        flusher, stats = server._snapshots._journal, server._snapshots.stats.journal
+        assert flusher is not None
+        async with flusher._flushing, flusher._lock:  # The second lock holds up the commit.
+            with monkeypatch.context() as patch:
+                patch.setattr("cacheservice.persistence.journal.STUCK_SECONDS", 0.05)
+                patch.setattr("cacheservice.persistence.journal.FLUSH_SECONDS", 0.001)
+                flusher._journal.record_time()
+                flush = asyncio.create_task(flusher._flush_records(flusher._journal.take()))
+                asyncio.get_running_loop().call_soon(time.sleep, 0.1)
+                for _turn in range(10):
+                    await asyncio.sleep(0)
+                assert not stats.failed
+                await until(lambda: stats.is_failing)
+        await flush
 
 
 @pytest.mark.slow
