@@ -1,12 +1,13 @@
-"""A term that only some of its participants have accepted must not cost journaled writes."""
+"""A term that only some of its participants have accepted or saved must not cost journaled writes."""
 
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Message, Status, Step
+from cacheservice.node.cluster.configuration import Message, Status, Step, Vote
 from cacheservice.node.cluster.transport import PeerUnreachable
 from tests.simulation.test_journal import Counters
 from tests.simulation.virtual_time import run
@@ -53,6 +54,39 @@ def test_the_writes_of_a_surviving_half_outlast_a_term_that_it_never_accepted(co
             while not all(each.node.ownership.is_serving() for each in world.nodes.values()):
                 await asyncio.sleep(0.001)
             assert await counters.increment()
+            await world.until_whole(60)
+            assert await counters.increment()
+        finally:
+            world.stop()
+
+    run(scenario())
+
+
+@pytest.mark.slow
+def test_a_survivor_that_cannot_save_its_vote_does_not_serve_alone_after_the_other_has_written() -> None:
+    async def fail(_vote: Vote) -> bool:
+        return False
+
+    async def scenario() -> None:
+        counters = Counters(0, 2)
+        world = counters.world
+        survivor, other = world.nodes
+        try:
+            await world.until_whole(30)
+            world.crash(other)
+            await asyncio.sleep(3)
+            assert await counters.increment()
+            world.nodes[survivor].node.agreement._storage = replace(world.disks.votes[survivor], save=fail)
+            world.start(other)
+            await asyncio.sleep(5)
+            world.crash(survivor)
+            await asyncio.sleep(3)
+            await counters.increment()
+            world.crash(other)
+            world.start(survivor)
+            await asyncio.sleep(40)  # It stops waiting for the other node.
+            await counters.increment()
+            world.start(other)
             await world.until_whole(60)
             assert await counters.increment()
         finally:

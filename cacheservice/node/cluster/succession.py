@@ -362,6 +362,8 @@ class _Succession:
             if votes > alive or not alive:
                 return _Quorum.SURVIVORS
             return _Quorum.HALF if votes == alive and is_informed else _Quorum.NONE
+        if votes < len(self._attending(counted)) and len(self._present) > 1:
+            return _Quorum.NONE  # After a restart, an unsaved voter would continue an earlier half.
         # Any later majority overlaps with a half, and learns of its writes. But two halves do not overlap, so
         # one of these voters must have been a member ever since the placement last had its quorum.
         has_witness = any(

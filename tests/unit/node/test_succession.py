@@ -337,6 +337,13 @@ def test_a_joining_node_is_no_witness_for_a_half_that_has_restarted() -> None:
     assert DURABLE not in served(nodes.draft("ac", stopped="b"))
 
 
+def test_a_half_waits_for_a_voter_that_cannot_save_until_it_has_stopped() -> None:
+    nodes = Nodes("ab")
+    nodes.update("a", is_vote_saved=False)
+    assert DURABLE not in served(nodes.elect("ab"))
+    assert DURABLE in served(nodes.elect("b", stopped="a"))
+
+
 def test_a_single_voter_must_save_its_vote_to_admit_others() -> None:
     nodes = Nodes("a")
     nodes.update("a", is_vote_saved=False)
