@@ -302,7 +302,7 @@ async def test_batches_that_are_too_large_are_not_judged_by_key(
         async with asyncio.timeout(20):
             answer = pb.ExchangeResponse.FromString(await answers.get())
         assert answer.refused.code == StatusCode.INVALID_ARGUMENT.value[0]
-    call.cancel()
+    await call.close()
     assert not server._access.refused
 
 

@@ -121,7 +121,7 @@ async def test_a_node_cannot_ask_as_another(
             call.stream.send(request.SerializeToString())
             answer = peer_pb2.PeerServiceExchangeResponse.FromString(await answers.get())
             assert ("certificate for node n3" in answer.error.message) == (sender != "n3")
-    call.cancel()
+    await call.close()
 
 
 @pytest.mark.slow
