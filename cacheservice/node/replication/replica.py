@@ -77,6 +77,17 @@ class Replica:
         if self.backups is not None:
             self.backups.record(sender, changes)
         self._shard.unconfirmed.release(sender, changes)
+        if journal is not None and journal.refuses(keys):
+            # A change that builds on a lost record could bring a part of its transaction to the disk.
+            others = [change for change in changes if not journal.refuses((change.key,))]
+            merged = iter(self._merge_all(others, sender))
+            return [NOT_DURABLE if journal.refuses((key,)) else next(merged) for key in keys]
+        versions = self._merge_all(changes, sender)
+        if journal is None or not journal.needs_sync(keys):
+            return versions
+        return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
+
+    def _merge_all(self, changes: Sequence[Change], sender: str) -> list[int]:
         if any(change.group is not None for change in changes):
             runs = groupby(changes, lambda change: change.group)
             versions = [version for _, run in runs for version in self._merge_group(list(run), sender)]
@@ -86,11 +97,9 @@ class Replica:
             if not versions[row] and change.version > self._shard.latest_version:
                 # The clocks differ too much to store this version, or to remember it.
                 versions[row] = self._shard.reject(change.key, self._shard.next_version())
-            elif change.kind == CHECK and change.version < versions[row] < ownership.first_version:
+            elif change.kind == CHECK and change.version < versions[row] < self._ownership.first_version:
                 versions[row] = 0  # Asks for the whole entry, which will replace the one here.
-        if journal is None or not journal.needs_sync(keys):
-            return versions
-        return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
+        return versions
 
     def _merge(self, changes: Sequence[Change]) -> list[int]:
         if not self._ownership.is_stable and self._has_offers():
@@ -180,11 +189,14 @@ class Replica:
         self._agreement.admit(sender, term)
         if self._has_offers():
             raise NotReady("this node is still merging writes that it accepted during a partition")
+        keys, journal = [change.key for change in changes], self._shard.journal
+        if journal is not None and journal.refuses(keys):
+            return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
         self._discard_unacknowledged(changes)
         is_drain = all(place.node_id != sender for place in self._ownership.configuration.target)
         versions = self.restore(changes, if_room=if_room, is_drain=is_drain)
-        return self._when_durable([change.key for change in changes], versions, timeout_ms)
+        return self._when_durable(keys, versions, timeout_ms)
 
     def _when_durable(
         self, keys: Sequence[str], versions: list[int], timeout_ms: int

@@ -103,7 +103,7 @@ class Journal:
         self.failure = ""
         """The last disk error, until a snapshot covers the records that were lost; otherwise empty.
 
-        Meanwhile the node confirms nothing with `journal = "write"`, so its disk lacks no acknowledged write.
+        Meanwhile the node accepts nothing with `journal = "write"`, so its disk lacks no acknowledged write.
         """
         self.sync_requested = asyncio.Event()
         """Set while a caller waits for the pending records to become durable."""

@@ -932,7 +932,9 @@ class Shard:
             # A loaded value gets the version of its token, and must win even if it overtakes this change.
             version = version_in(lease.tokens[-1]) - 1 if lease and lease.tokens else self._versions.next()
             change = Change(key, version, None, kind=ABSENCE)
-            if self.journal is not None:
+            if self.journal is not None and self.journal.failure:
+                self.journal.record_time()  # The absence may be a part of a transaction that the disk lacks.
+            elif self.journal is not None:
                 self.journal.missed(key)
         change.lease = lease
         return self._with_completions([change])[0]

@@ -290,6 +290,24 @@ async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> No
     assert [answer.value for answer in found if isinstance(answer, GetResult)] == [b"1", b"2", b"2"]
 
 
+async def test_a_node_journals_nothing_that_may_build_on_a_lost_transaction() -> None:
+    clock = ManualClock()
+    node, journal = await with_journal(clock)
+    journal.failure, term = "no space left", node.ownership.term
+    changes = [Change.of(key, Entry(b"v", 7, clock.now_ms())) for key in ("cart:1", "page:1", "cart:2")]
+    replicated = node.replica.apply_replicated(changes, "n2", term, TIMEOUT_MS)
+    handed_off = node.replica.accept_handoff(
+        changes, "n2", term, if_room=False, sender_entries=0, timeout_ms=TIMEOUT_MS
+    )
+    node.shard.state_of("cart:3")
+    records = journal.take()
+    assert not records.entries
+    assert not records.dropped
+    records.settle()  # The disk has recovered meanwhile.
+    assert await resolve(replicated) == [NOT_DURABLE, 7, NOT_DURABLE]
+    assert await resolve(handed_off) == [NOT_DURABLE] * 3
+
+
 async def test_who_waits_for_a_disk_that_does_not_respond_is_told_in_time() -> None:
     node, _ = await with_journal(ManualClock())
     written = node.primary.set_many([("cart:1", b"v", 0, 0)], 40)
