@@ -63,6 +63,7 @@ class Region(World):
         self.uptime_ms = self.rng.randrange(10_000_000)
         self.links = {peer: Link(self.rng.choice((0.002, 0.08, 0.08, 0.15))) for peer in config.peers}
         self.rows_sent = 0
+        self._applied_removals: set[tuple[str, int, str, int]] = set()
         """Rows and entries in all messages to other regions."""
         self.last_arrival = 0.0
         """When all messages that this region has sent will have arrived."""
@@ -155,7 +156,10 @@ class Region(World):
     def _record_removals(self, region: str, request: Request, response: Response, sent: float) -> None:
         for position, row in enumerate(request.rows):
             if row.kind in (REMOVAL, TAG, PREFIX) and len(row.path) == 1 and position not in response.refused:
-                self._history.removals[self.name, region, row.name].append((sent, now()))
+                removal = region, row.kind, row.name, row.stamp
+                if removal not in self._applied_removals:  # A repetition says nothing about later removals.
+                    self._applied_removals.add(removal)
+                    self._history.removals[self.name, region, row.name].append((sent, now()))
 
     def _delays(self, region: str, deadline: float) -> list[float]:
         """Returns the delay of each copy of a message that arrives."""
