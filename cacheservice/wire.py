@@ -61,13 +61,14 @@ DICTIONARIES_HEADER: Final = "cacheservice-dictionaries"
 ZSTANDARD: Final = "zstd"
 """The header and value with which a caller of Exchange offers to decompress values itself."""
 EXCHANGE: Final = "/cacheservice.v1.CacheService/Exchange"
+PEER_EXCHANGE: Final = "/cacheservice.v1.PeerService/Exchange"
+"""Full names of the two methods that stream batches."""
 INVALIDATIONS: Final = (
     "/cacheservice.v1.CacheService/InvalidateTag",
     "/cacheservice.v1.CacheService/InvalidatePrefix",
     "/cacheservice.v1.AdminService/Flush",
 )
-PEER_EXCHANGE: Final = "/cacheservice.v1.PeerService/Exchange"
-"""Full names of the two methods that stream batches."""
+"""Full names of the methods that make fences."""
 RETRY_AFTER_KEY: Final = "retry_after_ms"
 
 _FAMILIES: Final[dict[type[CacheServiceError], int]] = {

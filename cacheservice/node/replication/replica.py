@@ -79,9 +79,10 @@ class Replica:
         self._shard.unconfirmed.release(sender, changes)
         if journal is not None and journal.refuses(keys):
             # A change that builds on a lost record could bring a part of its transaction to the disk.
-            others = [change for change in changes if not journal.refuses((change.key,))]
+            awaits_disk = self._shard.namespaces.awaits_disk
+            others = [change for change in changes if not awaits_disk(change.key)]
             merged = iter(self._merge_all(others, sender))
-            return [NOT_DURABLE if journal.refuses((key,)) else next(merged) for key in keys]
+            return [NOT_DURABLE if awaits_disk(key) else next(merged) for key in keys]
         versions = self._merge_all(changes, sender)
         if journal is None or not journal.needs_sync(keys):
             return versions

@@ -201,11 +201,11 @@ class Applied(NamedTuple):
     """A node's confirmation that it has removed the entries of some fences from its memory."""
 
     removed: int
-    """Number of those of which it is the primary."""
+    """Number of removed entries whose primary is this node."""
     disk_error: str = ""
     """Set if its disk fails, and may still have covered entries with `journal = "write"`."""
     is_unsaved: bool = False
-    """Whether its disk fails, and lacks fences that concern such namespaces, with or without entries."""
+    """Whether a disk error kept the fences out of its journal, even if they cover no entry there."""
 
 
 def covered_policies(fence: Fence, namespaces: Namespaces) -> list[NamespacePolicy]:
