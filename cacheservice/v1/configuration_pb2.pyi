@@ -237,6 +237,7 @@ class Placement(_message.Message):
     IS_CONTESTED_FIELD_NUMBER: _builtins.int
     FORKED_AFTER_FIELD_NUMBER: _builtins.int
     RIVALS_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The last term in which it had its quorum."""
     majority_term: _builtins.int
@@ -279,6 +280,10 @@ class Placement(_message.Message):
     def rivals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The Seat.disk of each absent voter that may be serving separately."""
 
+    @_builtins.property
+    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holder]:
+        """All members since the last completed handoff. After the loss of a disk, the merge waits for them."""
+
     def __init__(
         self,
         *,
@@ -295,14 +300,41 @@ class Placement(_message.Message):
         is_contested: _builtins.bool = ...,
         forked_after: _builtins.int = ...,
         rivals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        holders: _abc.Iterable[Global___Holder] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "rivals", b"rivals", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "holders", b"holders", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "rivals", b"rivals", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Placement: _TypeAlias = Placement  # noqa: Y015
+
+@_typing.final
+class Holder(_message.Message):
+    """A data directory that may have acknowledged writes. A node can have had several."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    DISK_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node that used the directory."""
+    disk: _builtins.int
+    """The node's Seat.disk at that time."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        disk: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Holder: _TypeAlias = Holder  # noqa: Y015
 
 @_typing.final
 class Configuration(_message.Message):

@@ -25,6 +25,8 @@ FINAL = 1 << 60
 """`Status.restored` for a snapshot that was taken after the cluster's last write."""
 MAX_FORKS = 64
 """Maximum length of `Placement.forks`."""
+MAX_HOLDERS = 4_096
+"""Maximum size of `Placement.holders`. A placement that would exceed it has no quorum."""
 
 Voters: TypeAlias = frozenset[tuple[str, int]]
 """The nodes among which a majority is counted, each as (node id, `Seat.disk`)."""
@@ -81,6 +83,11 @@ class Placement:
     """The `majority_term` at the time of the last fork."""
     rivals: Voters = frozenset()
     """Absent voters that may be serving separately. If one is lost, nobody can list the keys it wrote."""
+    holders: Voters = frozenset()
+    """The disks of all members since the last completed handoff, unless forgotten. Empty if volatile.
+
+    Any of them may have stored a write as a fallback or a new owner, so a merge waits for them all.
+    """
 
     @property
     def is_minority(self) -> bool:
@@ -112,14 +119,18 @@ class Placement:
         return seat is not None and seat.joined > 0 and seat.disk == self.disks.get(node_id)
 
     def awaited(self, seats: Mapping[str, Seat]) -> set[str]:
-        """Returns the absent nodes that have the only up-to-date copies of some keys."""
+        """Returns the absent nodes that have, or may have, the only up-to-date copies of some keys."""
         absent = {node_id for node_id in self.disks if not self.is_present(node_id, seats)}
         awaited: set[str] = set()
         for owners in shared_ring(self.ring).owner_lists(self.copies) if absent else ():
             in_sync = self.in_sync(owners)
             if absent.issuperset(in_sync):
                 awaited.update(in_sync or absent.intersection(owners))
-        return awaited
+        return awaited | self.absent_holders(seats) if self.has_lost_keys() else awaited
+
+    def absent_holders(self, seats: Mapping[str, Seat]) -> set[str]:
+        """Returns the nodes in `holders` that are not members, or have another disk now."""
+        return {node_id for node_id, _ in self.holders - _member_disks(seats)}
 
     def has_lost_keys(self) -> bool:
         """Whether all up-to-date copies of some keys are gone."""
@@ -237,7 +248,7 @@ class Configuration:
 
     def awaited(self) -> list[str]:
         """Returns the nodes for whose entries or votes durable or strict keys are refused."""
-        present = {(node_id, seat.disk) for node_id, seat in self.seats.items() if seat.joined}
+        present = _member_disks(self.seats)
         awaited: set[str] = set()
         for guarantee, placed in self.placements.items():
             if not self.has_quorum(guarantee):
@@ -271,6 +282,10 @@ class Configuration:
             self.volatile.forks[0] == other.volatile.forks[0]
             and self.volatile.precedence > other.volatile.precedence
         )
+
+
+def _member_disks(seats: Mapping[str, Seat]) -> Voters:
+    return frozenset((node_id, seat.disk) for node_id, seat in seats.items() if seat.joined)
 
 
 def copies_in(ring: Ring, guarantee: Guarantee) -> int:

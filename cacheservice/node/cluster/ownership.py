@@ -127,6 +127,10 @@ class Layout:
         else:
             holders.is_merging = True
             holders.refusal = "a disk was lost, and the remaining copies are being merged; retry shortly"
+            if away := ", ".join(sorted(placement.absent_holders(seats))):
+                holders.refusal = (
+                    f"a disk was lost, and nodes that may have a copy are away ({away}){_REMEDY}"
+                )
         everyone = dict.fromkeys(holders.owners + list(reachable))
         holders.replicas = [each for each in everyone if each != holders.primary]
         return holders

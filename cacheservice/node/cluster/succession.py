@@ -26,6 +26,7 @@ from cacheservice.node.cluster.configuration import (
     FINAL,
     INCOMPLETE,
     MAX_FORKS,
+    MAX_HOLDERS,
     MIN_STRICT_COPIES,
     SEPARATELY_FOUNDED,
     Configuration,
@@ -333,6 +334,8 @@ class _Succession:
         return latest
 
     def _quorum(self, guarantee: Guarantee, placed: Placement) -> _Quorum:
+        if len(self._holders(guarantee, placed)) > MAX_HOLDERS:
+            return _Quorum.NONE
         return min(self._quorum_of(guarantee, placed, voters) for voters in placed.voters)
 
     def _quorum_of(self, guarantee: Guarantee, placed: Placement, voters: Voters) -> _Quorum:
@@ -508,15 +511,25 @@ class _Succession:
         is_expected = self._is_cold or not self._last.seats[node_id].process
         return is_expected and restarted.disk == disk and restarted.restored > 0
 
+    def _holders(self, guarantee: Guarantee, placed: Placement) -> Voters:
+        """Returns the next `Placement.holders`."""
+        if guarantee is Guarantee.VOLATILE:
+            return frozenset()
+        present = {(node_id, status.disk) for node_id, status in self._present.items()}
+        return self._counted(guarantee, placed.holders) | present
+
     def _has_gap(self, node_id: str, placed: Placement) -> bool:
         """Whether a node has restarted with a journal that may lack writes of the placement's last term."""
         status = self._present.get(node_id)
         if status is None or (node_id in self._running and placed.term == self._last.term):
             return False
+        if status.disk != placed.disks[node_id]:
+            return False  # Another disk says nothing about the awaited one.
         # A member has accepted the term in which it joined, unless an older copy of its disk was put back.
         seat = self._last.seats.get(node_id)
         return status.has_journal_gap or (
             seat is not None
+            and seat.disk == status.disk
             and not seat.is_unsaved
             and status.vote.accepted.term < seat.joined < self._last.term
         )
@@ -549,9 +562,8 @@ class _Succession:
             return rank, _Standing.REJOINED if seats[node_id].joined == self._term else _Standing.UNBROKEN
 
         order = sorted(set(map(standing, placed.ranks)))
-        return replace(
-            placed, disks=disks, ranks={each: order.index(standing(each)) for each in placed.ranks}
-        )
+        ranks = {each: order.index(standing(each)) for each in placed.ranks}
+        return replace(placed, disks=disks, ranks=ranks, holders=self._holders(guarantee, placed))
 
     def _needs_handoff(self, next_: Configuration) -> bool:
         """Whether hints cannot bring all owners in the target ring up to date."""
@@ -560,11 +572,18 @@ class _Succession:
         def processes(each: Configuration) -> dict[str, int]:
             return {node_id: seat.process for node_id, seat in each.seats.items()}
 
-        served = {each: placed.disks for each, placed in last.placements.items() if last.has_quorum(each)}
+        served = {
+            each: (placed.disks, placed.holders)
+            for each, placed in last.placements.items()
+            if last.has_quorum(each)
+        }
         return (
             next_.target != last.target
             or processes(next_) != processes(last)
-            or any(placed.disks != served.get(each) for each, placed in next_.placements.items())
+            or any(
+                (placed.disks, placed.holders) != served.get(each)
+                for each, placed in next_.placements.items()
+            )
             or (next_.is_whole and any(each.progress.dropped_hints for each in self._present.values()))
         )
 
@@ -662,4 +681,7 @@ def _placed_by(
     ranks = {place.node_id: 0 for place in ring}
     disks = {node_id: seats[node_id].disk for node_id in ranks}
     copies = copies_in(shared_ring(ring), guarantee)
-    return replace(placed, ring=ring, copies=copies, disks=disks, ranks=ranks, ranks_after_hints=ranks)
+    holders = frozenset(() if guarantee is Guarantee.VOLATILE else disks.items())
+    return replace(
+        placed, ring=ring, copies=copies, disks=disks, ranks=ranks, ranks_after_hints=ranks, holders=holders
+    )

@@ -172,6 +172,7 @@ def _placement_to_proto(placement: Placement) -> pb.Placement:
         is_contested=placement.is_contested,
         forked_after=placement.forked_after,
         rivals=dict(placement.rivals),
+        holders=[pb.Holder(node_id=node_id, disk=disk) for node_id, disk in sorted(placement.holders)],
     )
 
 
@@ -195,6 +196,7 @@ def _placement(message: pb.Placement) -> Placement:
         message.is_contested,
         message.forked_after,
         frozenset(message.rivals.items()),
+        frozenset((each.node_id, each.disk) for each in message.holders),
     )
 
 

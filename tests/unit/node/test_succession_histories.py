@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from enum import Flag, auto
 from itertools import count
+from operator import attrgetter
 from random import Random
 from typing import Any, TypeAlias
 
@@ -41,6 +42,8 @@ class Faults(Flag):
     UNSAVED_VOTES = auto()
     LEAVES = auto()
     WIPED_DISKS = auto()
+    UNMOUNTED_DISKS = auto()
+    """A node runs with an empty folder for a while, and then gets its disk back."""
 
 
 @dataclass
@@ -59,9 +62,12 @@ class History:
         self.names = "abcdefg"[: founders + self.random.choice((0, 0, 1, 2))]
         self.crash_rate = self.random.choice((0.1, 0.25))
         self.finish_rate = self.random.choice((0.2, 0.6, 0.9))
+        self.forget_rate = self.random.choice((0, 0.5))
         self.disks = {name: Disk(next(self.ids)) for name in self.names}
         self.running: dict[str, Status] = {}
         self.wiped: set[str] = set()
+        self.unmounted: dict[str, Disk] = {}
+        self.forgotten: set[str] = set()
         self.committed: list[Configuration] = []
         self.acknowledged: dict[Key, int] = {}
         self.lost: set[Key] = set()
@@ -122,6 +128,8 @@ class History:
         if status is None:
             if Faults.WIPED_DISKS in self.faults and self.chance(0.15):
                 self.wipe(name)
+            if Faults.UNMOUNTED_DISKS in self.faults and self.chance(0.5 if name in self.unmounted else 0.15):
+                self.wipe(name, swaps=True)
             if self.chance(0.5):
                 self.log.append(f"{name} starts")
                 self.start(name)
@@ -136,16 +144,24 @@ class History:
             self.log.append(f"{name} begins to leave")
             self.update(name, place=None, is_leaving=True)
 
-    def wipe(self, name: str) -> None:
+    def wipe(self, name: str, *, swaps: bool = False) -> None:
         """Replaces a disk, unless no other one knows the cluster."""
         others = [disk for each, disk in self.disks.items() if each != name]
         if any(disk.vote.accepted.term for disk in others):
-            self.log.append(f"{name} loses its disk")
             self.wiped.add(name)
-            self.disks[name] = Disk(next(self.ids))
-            for key, version in self.acknowledged.items():
-                if all(disk.versions.get(key) != version for disk in others):
-                    self.lost.add(key)
+            old, self.disks[name] = self.disks[name], Disk(next(self.ids))
+            if swaps and name in self.unmounted:
+                self.disks[name] = self.unmounted.pop(name)
+            elif swaps:
+                self.unmounted[name] = old
+            self.log.append(f"{name} has disk {self.disks[name].id} instead of {old.id}")
+            self.count_losses()
+
+    def count_losses(self) -> None:
+        disks = [*self.disks.values(), *self.unmounted.values()]
+        for key, version in self.acknowledged.items():
+            if all(disk.versions.get(key) != version for disk in disks):
+                self.lost.add(key)
 
     # The agreement.
 
@@ -155,13 +171,21 @@ class History:
             self.disks[name].vote = vote
 
     def survey(self, reached: list[str], *, is_calm: bool) -> Survey:
-        """The operator forgets only wiped disks, and only while all disks with a vote can be reached."""
+        """The operator forgets only wiped disks, and only if absent nodes know no later term."""
         absent = frozenset(self.names).difference(reached)
-        may_forget = not any(self.disks[name].vote.promised or name in self.running for name in absent)
+        votes = (self.running[name].vote for name in reached)
+        known = max(
+            (vote.accepted for vote in votes if vote.is_committed), key=attrgetter("term"), default=None
+        )
+        latest = known.term if known and known.has_all_quorums else 0
+        may_forget = all(self.running.get(name, self.disks[name]).vote.promised <= latest for name in absent)
+        wiped = self.wiped - {
+            name for name in absent if self.disks[name].vote.promised or name in self.running
+        }
         return Survey(
             {name: replace(self.running[name], unreachable=absent) for name in reached},
             dead=absent if self.chance(0.4) else frozenset(),
-            forgotten=frozenset(self.wiped if may_forget and (is_calm or self.chance(0.5)) else ()),
+            forgotten=frozenset(wiped if may_forget and (is_calm or self.chance(self.forget_rate)) else ()),
             stopped=absent.difference(self.running),
         )
 
@@ -176,6 +200,9 @@ class History:
         proposal = successor(survey, frozenset(participants), term)
         if proposal is None:
             return False
+        self.forgotten |= survey.forgotten
+        self.unmounted = {name: disk for name, disk in self.unmounted.items() if name not in survey.forgotten}
+        self.count_losses()
         accepting = self.some(participants, 1 if is_calm or self.chance(self.finish_rate) else 0.5)
         committing = self.some(participants, 1 if is_calm else 0.85) if accepting == participants else []
         for name in participants:
@@ -204,7 +231,7 @@ class History:
         hands_off = catches_up and configuration.is_moving and not configuration.is_lagging
         for key, holders in holders_in(configuration):
             if holders.is_merging and serving == configuration.members:
-                self.check(self.wiped or key not in self.acknowledged, "an intact disk was given up")
+                self.check(self.forgotten or key not in self.acknowledged, "a disk was given up unasked")
                 if hands_off:
                     self.store(key, max(self.version(name, key) for name in serving), holders.targets)
             elif serving.issuperset(names := [holders.primary, *holders.replicas]):
