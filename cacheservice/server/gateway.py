@@ -182,9 +182,12 @@ class Gateway:
         is_known = self.account_of(caller.certificate_names, caller.authorization) is not None
         return wait_ms if is_known and self._access.principal(caller).write.allows(key) else 0
 
+    def is_strict(self, key: str) -> bool:
+        return self._node.shard.namespaces.of(key).is_strict
+
     def any_strict(self, rows: list[Row]) -> bool:
         """Whether a row is in a strict namespace, where even an unconditional write needs its request id."""
-        return self._any_strict and any(self._node.shard.namespaces.of(row[0]).is_strict for row in rows)
+        return self._any_strict and any(self.is_strict(row[0]) for row in rows)
 
     def execute(
         self, caller: Caller, operations: Sequence[Operation], timeout_ms: int | None, wait_ms: int = 0

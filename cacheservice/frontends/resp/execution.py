@@ -40,17 +40,14 @@ async def run_command(session: Session, args: list[bytes]) -> Reply:
     try:
         return (await run_commands(session, [args]))[0]
     except CrossSlot:
-        if args[0].lower() not in (b"rename", b"copy") or _any_strict(session, args[1:3]):
+        keys = (key_of(session.database, name) for name in args[1:3])
+        if args[0].lower() not in (b"rename", b"copy") or any(map(session.gateway.is_strict, keys)):
             raise
     if args[0].lower() == b"rename":
         return await _rename(session, args[1], args[2])
     replaces = copy_replaces(args, session.database)
     dump = await _dump(session, args[1])
     return int(dump is not None and await _restore(session, args[2], dump, replaces))
-
-
-def _any_strict(session: Session, names: list[bytes]) -> bool:
-    return session.gateway.any_strict([(key_of(session.database, name), b"", 0, 0) for name in names])
 
 
 async def run_commands(
