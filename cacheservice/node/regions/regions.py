@@ -118,12 +118,14 @@ class Regions:
         self._authority.term_began(before, current)
         is_first = self._ownership.joined > 0 and not self._has_joined
         self._has_joined |= is_first
-        is_founding = current.volatile.forks[0] == current.first_version
-        has_disk = has_served or (self._agreement.restored > 0 and not is_founding)
+        # Others become holders by a handoff or a restore. The founding term may never have been committed.
+        is_holder = current.volatile.is_present(self._members.node_id, current.seats)
+        is_founder = is_first and is_holder and not (has_served or current.lost_in)
+        has_disk = has_served or (self._agreement.restored > 0 and not is_founder)
         self.custody.term_began(before, is_restored=is_first and has_disk and not self.was_empty)
         if has_diverged:
             self.outbox.lose(self.outbox.peers)
-        if is_first and is_founding:
+        if is_founder:
             for peer in self.outbox.peers:
                 self._warming.begin(peer.name)
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Self
+from typing import Any, Self
 
 import pytest
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.node.cluster.configuration import Message, Status, Step
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import (
     TO_LOAD,
@@ -29,6 +30,7 @@ from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, Regi
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
+from tests.simulation.transport import DirectTransport
 from tests.simulation.workload import transaction
 from tests.unit.node.cluster import Cluster
 
@@ -265,6 +267,41 @@ async def test_an_emptied_region_warms_itself() -> None:
     await world.quiet()
     assert await world.values(*KEYS) == [b"v"] * 2 * len(KEYS)
     assert await world.values("i:1", "local") == [b"v", b"v", None, None]
+
+
+@pytest.mark.parametrize("restored", [0, 1_000], ids=["empty", "from a backup"])
+async def test_a_region_warms_itself_although_its_first_term_is_never_committed(
+    monkeypatch: pytest.MonkeyPatch, restored: int
+) -> None:
+    world = await World().start()
+    await world.do("eu", *(Set(key, b"v") for key in KEYS))
+    await world.quiet()
+    for name in ("n1", "n2"):
+        world.clusters["us"].crash(name)
+    agree, lost = DirectTransport.agree, list[int]()
+
+    async def lose_first_acceptance(self: Any, node_id: str, message: Message, **options: Any) -> Status:
+        for node in world.clusters["us"].nodes.values():
+            node.agreement.restored = restored
+        if message.step is Step.ACCEPT and not lost:
+            lost.append(message.proposal.first_version)
+            raise PeerUnreachable(node_id, "no response", maybe_executed=True)
+        return await agree(self, node_id, message, **options)
+
+    monkeypatch.setattr(DirectTransport, "agree", lose_first_acceptance)
+    await world.add("us")
+    await world.quiet()
+    assert lost == [world.clusters["us"].nodes["n1"].ownership.configuration.history[0]]
+    assert await world.values(*KEYS) == [b"v"] * 2 * len(KEYS)
+
+
+async def test_a_node_that_joins_or_restarts_does_not_warm_its_region() -> None:
+    world = await World().start()
+    world.requests.clear()
+    world.clusters["us"].crash("n1")
+    await world.clusters["us"].start("n1", "n3")
+    await world.quiet()
+    assert not any(each.action is Action.PULL for each in world.requests)
 
 
 async def test_warming_takes_no_round_trip_per_page() -> None:
