@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, assert_never
 
 from cacheservice.clock import Clock
 from cacheservice.names import is_in_database_0
@@ -149,6 +149,8 @@ FENCE_BYTES = 600
 
 
 class FenceKind(IntEnum):
+    """A type of pattern (`plain_kind`) and a scope (`spares`). Files contain these numbers."""
+
     TAG = 1
     PREFIX = 2
     SHARED_TAG = 3
@@ -165,7 +167,6 @@ class FenceKind(IntEnum):
 
 
 DATABASE_0_KINDS = (FenceKind.DATABASE_0, FenceKind.SHARED_DATABASE_0)
-_SHARED_KINDS = (FenceKind.SHARED_TAG, FenceKind.SHARED_PREFIX, FenceKind.SHARED_DATABASE_0)
 _TAG_KINDS = (FenceKind.TAG, FenceKind.SHARED_TAG, FenceKind.VOLATILE_TAG)
 
 
@@ -178,14 +179,18 @@ def spares(kind: FenceKind, key: str, namespaces: Namespaces) -> bool:
     """Whether such a fence leaves the key alone, even if its pattern matches."""
     if kind is FenceKind.TAG or kind is FenceKind.PREFIX:
         return False
-    if kind in DATABASE_0_KINDS and not is_in_database_0(key):
-        return True
+    if kind is FenceKind.DATABASE_0:
+        return not is_in_database_0(key)
     policy = namespaces.of(key)
+    if kind is FenceKind.SHARED_TAG or kind is FenceKind.SHARED_PREFIX:
+        return policy.regions is RegionMode.LOCAL
+    if kind is FenceKind.SHARED_DATABASE_0:
+        return policy.regions is RegionMode.LOCAL or not is_in_database_0(key)
     if kind is FenceKind.VOLATILE_TAG:
         return policy.guarantee is not Guarantee.VOLATILE
     if kind is FenceKind.UNCOPIED:
         return policy.regions is not RegionMode.INVALIDATE
-    return kind in _SHARED_KINDS and policy.regions is RegionMode.LOCAL
+    assert_never(kind)
 
 
 class Fence(NamedTuple):
@@ -220,6 +225,11 @@ def fence_bytes(fence: Fence) -> int:
     return FENCE_BYTES + text_bytes(fence.pattern)
 
 
+def _group_of(kind: FenceKind, pattern: str) -> tuple[int, FenceKind]:
+    """Returns the length of a prefix, or -1 for a tag, with the kind."""
+    return -1 if kind in _TAG_KINDS else len(pattern), kind
+
+
 class Fences:
     """The tag and prefix invalidations of the last ten minutes, with the highest version for each pattern."""
 
@@ -227,8 +237,6 @@ class Fences:
         self, clock: Clock, budgets: Budgets | None = None, namespaces: Namespaces | None = None
     ) -> None:
         self._namespaces = namespaces or Namespaces()
-        self._partial_lengths: set[int] = set()
-        """The prefix lengths of all past fences that spare some namespaces; 0 for a tag."""
         self.added = 0
         """Number of fences that have ever been recorded."""
         self.forgotten = 0
@@ -244,13 +252,11 @@ class Fences:
         )
         self._found = self._table.rows
         """Version and time of each fence, by kind and pattern; the oldest first."""
-        self._prefixes: dict[int, dict[str, int]] = {}
-        """Versions of the fences for prefixes, by their length, the shortest first.
+        self._groups: dict[tuple[int, FenceKind], dict[str, int]] = {}
+        """The versions by `_group_of` and pattern, the shortest prefixes first.
 
-        So a key costs at most as many lookups as it has characters, however many prefixes there are.
+        So the lookups for a key depend on its length and its tags, however many fences there are.
         """
-        self._database_0 = 0
-        """Version of the fence of that kind, or 0. FLUSHDB is too common for the slower `_partial_above`."""
 
     def add(self, fence: Fence) -> bool:
         """Records an invalidation; returns False if it, or a later one of its tag or prefix, is known."""
@@ -263,16 +269,11 @@ class Fences:
             self._remove(name)
         self._table.put(name, (fence.version, self._clock.now_ms()), fence.pattern, fence_bytes(fence))
         self.added += 1
-        if fence.kind is FenceKind.PREFIX:
-            length = len(fence.pattern)
-            if length not in self._prefixes:
-                self._prefixes[length] = {}
-                self._prefixes = dict(sorted(self._prefixes.items()))
-            self._prefixes[length][fence.pattern] = fence.version
-        elif fence.kind is FenceKind.DATABASE_0:
-            self._database_0 = fence.version
-        elif fence.kind is not FenceKind.TAG:
-            self._partial_lengths.add(0 if fence.kind in _TAG_KINDS else len(fence.pattern))
+        group = _group_of(fence.kind, fence.pattern)
+        if group not in self._groups:
+            self._groups[group] = {}
+            self._groups = dict(sorted(self._groups.items()))
+        self._groups[group][fence.pattern] = fence.version
         self._expire()
         return True
 
@@ -281,30 +282,23 @@ class Fences:
         if not self._found:
             return 0
         self._expire()
-        highest = self._database_0 if self._database_0 and is_in_database_0(key) else 0
-        key_length = len(key)
-        for length, versions in self._prefixes.items():
+        highest, key_length = 0, len(key)
+        for (length, kind), versions in self._groups.items():
             if length > key_length:
                 break
-            highest = max(highest, versions.get(key[:length], 0))
-        for tag in tags:
-            highest = max(highest, self._found.get((FenceKind.TAG, tag), _NOTHING)[0])
-        return max(highest, self._partial_above(key, tags)) if self._partial_lengths else highest
+            if length >= 0:
+                version = versions.get(key[:length], 0)
+            else:
+                version = 0
+                for tag in tags:
+                    version = max(version, versions.get(tag, 0))
+            if version > highest and not spares(kind, key, self._namespaces):
+                highest = version
+        return highest
 
     def covers(self, key: str, packed: bytes) -> bool:
         """Whether the entry is invalid."""
         return self.above(key, tags_of(packed)) >= origin_of(packed)
-
-    def _partial_above(self, key: str, tags: Iterable[str]) -> int:
-        names = [(FenceKind.SHARED_PREFIX, key[:length]) for length in self._partial_lengths]
-        names += [(kind, tag) for tag in tags for kind in (FenceKind.SHARED_TAG, FenceKind.VOLATILE_TAG)]
-        names += [(FenceKind.UNCOPIED, ""), (FenceKind.SHARED_DATABASE_0, "")]
-        found = [
-            self._found[name][0]
-            for name in names
-            if name in self._found and not spares(name[0], key, self._namespaces)
-        ]
-        return max(found, default=0)
 
     def forgotten_for(self, key: str, tags: Sequence[str]) -> int:
         """Returns the highest version of a dropped fence that may have covered this key or its tags, or 0.
@@ -354,10 +348,7 @@ class Fences:
     def _remove(self, name: tuple[FenceKind, str]) -> None:
         self._table.remove(name)
         kind, pattern = name
-        if kind is FenceKind.PREFIX:
-            versions = self._prefixes[len(pattern)]
-            del versions[pattern]
-            if not versions:
-                del self._prefixes[len(pattern)]
-        elif kind is FenceKind.DATABASE_0:
-            self._database_0 = 0
+        group = _group_of(kind, pattern)
+        del self._groups[group][pattern]
+        if not self._groups[group]:
+            del self._groups[group]

@@ -7,20 +7,43 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.shard import tombstones
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, Fences
 from tests.effort import examples
 
 FEW = 4
 PREFIXES = ["", "a", "b", "a:", "a:1", "ключ:"]
 TAGS = ["a", "a:1", "red"]
-KEYS = ["a:1", "a:12", "b", "ключ:1", ""]
-FENCES = st.builds(
-    Fence, st.just(FenceKind.PREFIX), st.sampled_from(PREFIXES), st.integers(1, 9)
-) | st.builds(Fence, st.just(FenceKind.TAG), st.sampled_from(TAGS), st.integers(1, 9))
+KEYS = ["a:1", "a:12", "b", "ключ:1", "", "@db1:a"]
+NAMESPACES = Namespaces(
+    by_name={
+        "a": NamespacePolicy(regions=RegionMode.INVALIDATE),
+        "@db1": NamespacePolicy(regions=RegionMode.COPY),
+        "ключ": NamespacePolicy(is_strict=True),
+    }
+)
+KINDS = {
+    FenceKind.TAG: (TAGS, KEYS),
+    FenceKind.PREFIX: (PREFIXES, KEYS),
+    FenceKind.SHARED_TAG: (TAGS, ["a:1", "a:12", "@db1:a"]),
+    FenceKind.SHARED_PREFIX: (PREFIXES, ["a:1", "a:12", "@db1:a"]),
+    FenceKind.UNCOPIED: ([""], ["a:1", "a:12"]),
+    FenceKind.VOLATILE_TAG: (TAGS, ["a:1", "a:12", "b", "", "@db1:a"]),
+    FenceKind.DATABASE_0: ([""], KEYS[:-1]),
+    FenceKind.SHARED_DATABASE_0: ([""], ["a:1", "a:12"]),
+}
+"""The patterns of each kind, and the keys in its scope."""
+FENCES = st.one_of(
+    [
+        st.builds(Fence, st.just(kind), st.sampled_from(KINDS[kind][0]), st.integers(1, 9))
+        for kind in FenceKind
+    ]
+)
 
 
 def covers(fence: Fence, key: str, tags: list[str]) -> bool:
-    return key.startswith(fence.pattern) if fence.kind is FenceKind.PREFIX else fence.pattern in tags
+    patterns, scope = KINDS[fence.kind]
+    return key in scope and (fence.pattern in tags if patterns is TAGS else key.startswith(fence.pattern))
 
 
 class FencesAgainstList(RuleBasedStateMachine):
@@ -32,7 +55,7 @@ class FencesAgainstList(RuleBasedStateMachine):
         # Room for so many, whatever their patterns.
         self.patch.setattr(tombstones, "MAX_FENCE_BYTES", (FEW + 1) * tombstones.FENCE_BYTES - 1)
         self.clock = ManualClock()
-        self.fences = Fences(self.clock)
+        self.fences = Fences(self.clock, namespaces=NAMESPACES)
         self.model: list[tuple[Fence, int]] = []
 
     def teardown(self) -> None:
