@@ -497,11 +497,11 @@ class JournalReader:
 
     def fences(self) -> Iterator[SnapshotBlock]:
         """Yields the journal's blocks of tag and prefix invalidations."""
-        return (block for block in self._blocks() if block.kind == FENCES)
+        return self._blocks(fences=True)
 
     def changes(self) -> Iterator[JournalBlock]:
         """Yields the journal's blocks of writes and deletions, oldest first."""
-        return ((self.header.taken, block) for block in self._blocks() if block.kind != FENCES)
+        return ((self.header.taken, block) for block in self._blocks(fences=False))
 
     def _read_header(self) -> JournalHeader:
         with self.path.open("rb") as file:
@@ -535,10 +535,11 @@ class JournalReader:
                         return True
         return False
 
-    def _blocks(self) -> Iterator[SnapshotBlock]:
+    def _blocks(self, *, fences: bool) -> Iterator[SnapshotBlock]:
         decompressor = ZstdDecompressor()
         for kind, data in _whole_groups(self._records()):
-            if kind not in (_HEADER_KIND, _CLOCK_KIND, _GROUP_KIND):
+            is_block = kind not in (_HEADER_KIND, _CLOCK_KIND, _GROUP_KIND)
+            if is_block and (_RECORD_KINDS[kind] == FENCES) == fences:
                 yield SnapshotBlock(
                     _RECORD_KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data))
                 )

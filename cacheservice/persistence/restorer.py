@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import struct
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +21,7 @@ from cacheservice.node.rebalancing.transfer import prefetched
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
     CHANGED,
+    FENCES,
     FUTURE_VERSION,
     JOURNALED,
     NO_ROOM,
@@ -29,6 +31,7 @@ from cacheservice.persistence.blocks import (
     SkippedEntries,
     SnapshotBlock,
     SnapshotTime,
+    fence_from,
 )
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.disk_clock import DiskClock, Uptime
@@ -60,6 +63,16 @@ READ_AHEAD = 4
 """Number of blocks that a thread reads at a time. With one, the event loop waits a quarter of its time."""
 TYPICAL_COMPRESSION_RATIO = 4
 """Typical ratio of the entries' size in memory to their size in a snapshot."""
+
+
+def _verify_fences(blocks: Iterator[SnapshotBlock]) -> None:
+    """Raises InvalidFile for an invalidation that this version cannot apply. Fences are the first blocks."""
+    for block in takewhile(lambda block: block.kind == FENCES, blocks):
+        try:
+            for row in block.rows:
+                fence_from(row)
+        except (ValueError, struct.error):
+            raise InvalidFile("it has a kind of invalidation that only a later version can read") from None
 
 
 class RecoveryFiles:
@@ -111,7 +124,7 @@ class RecoveryFiles:
         return format_list(self.paths)
 
     def verify(self) -> bool:
-        """Verifies the checksums of the snapshot and journals. Raises UnusableFiles if a file is damaged.
+        """Verifies the files' checksums and fences. Raises UnusableFiles if a file is damaged or too new.
 
         With skip_unusable_files, returns False instead if a file must be skipped entirely.
         """
@@ -123,8 +136,10 @@ class RecoveryFiles:
                 if isinstance(file, JournalReader):
                     damage = file.damage()
                     end = file.damaged_end()
+                    _verify_fences(file.fences())
                 else:
                     file.verify()
+                    _verify_fences(file.blocks())
             except (InvalidFile, OSError) as error:
                 inventory.reject(file.path, error)
                 return False

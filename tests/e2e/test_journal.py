@@ -11,7 +11,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from redis import Redis
+from typer.testing import CliRunner
 
+from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.errors import NotOnDisk
 from cacheservice.testing import NodeProcess, wait_until
@@ -39,6 +42,32 @@ def test_a_cluster_whose_nodes_and_one_volume_are_lost_has_everything(tmp_path: 
     finally:
         cluster.kill()
     assert found == {key: value for key, value in values.items() if key != "cart:0"}
+
+
+def test_flushdb_outlasts_a_crash_of_all_nodes(tmp_path: Path) -> None:
+    keys = [f"{mode}:{number}" for mode in ("none", "second", "write") for number in range(20)]
+    config = tmp_path / "node.toml"
+    config.write_text('[namespaces.second]\njournal = "second"\n[namespaces.write]\njournal = "write"\n')
+    flags = ("--data-dir", str(tmp_path / "data"), "--config", str(config), "--redis-listen", "127.0.0.1:0")
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    cluster = patient_cluster(tmp_path / "first", 3, *flags)
+    try:
+        with SyncClient(cluster.addresses, timeout=30) as client:
+            client.set_many(dict.fromkeys([*keys, "@db1:kept"], b"old"))
+            assert CliRunner().invoke(app, ["snapshot", "--target", cluster.addresses[0]]).exit_code == 0
+            client.set("write:0", b"only in the journal")
+            with Redis.from_url(cluster.redis_urls[0]) as redis:
+                redis.flushdb()
+            client.set("write:1", b"new")
+    finally:
+        cluster.kill()
+    cluster = patient_cluster(tmp_path / "second", 3, *flags)
+    try:
+        with SyncClient(cluster.addresses, timeout=30) as client:
+            assert client.get_many([*keys, "@db1:kept"]) == {"@db1:kept": b"old", "write:1": b"new"}
+    finally:
+        cluster.kill()
 
 
 def test_a_volume_never_fills_up_with_what_only_another_snapshot_could_replace(tmp_path: Path) -> None:

@@ -285,8 +285,9 @@ def test_a_lease_outlasts_a_term_without_a_majority() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [1_000, 60_000], ids=["unconfirmed", "alone in its term"])
+@pytest.mark.parametrize(("kind", "pattern"), [(FenceKind.TAG, "t"), (FenceKind.DATABASE_0, "")])
 def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
-    monkeypatch: pytest.MonkeyPatch, timeout_ms: int
+    monkeypatch: pytest.MonkeyPatch, timeout_ms: int, kind: FenceKind, pattern: str
 ) -> None:
     async def story(world: World) -> None:
         key, failing, other = key_of(world, "n2", "n3"), world.nodes["n1"], world.nodes["n2"]
@@ -299,14 +300,14 @@ def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
 
         monkeypatch.setattr(failing.node.invalidations, "_execute", execute_alone)
         with pytest.raises(Unavailable) as midway:
-            await failing.spawn(failing.node.invalidations.invalidate(FenceKind.TAG, "t", timeout_ms))
+            await failing.spawn(failing.node.invalidations.invalidate(kind, pattern, timeout_ms))
         assert "invalidation" not in midway.value.metadata
         with pytest.raises(Unavailable) as at_once:
             await failing.spawn(failing.node.invalidations.invalidate(FenceKind.TAG, "other", 1_000))
         assert at_once.value.metadata["invalidation"] == "refused"
         assert len(failing.node.shard.fences) == 1
         await call(world, "n2", Set("untagged", b"v"))
-        await other.spawn(other.node.invalidations.invalidate(FenceKind.TAG, "t", 9_000))
+        await other.spawn(other.node.invalidations.invalidate(kind, pattern, 9_000))
         assert (await call(world, "n2", Set(key, b"new", tags=("t",), if_absent=True))).stored
         await heal(world)
         assert (await call(world, "n1", Get(key))).value == b"new"

@@ -495,3 +495,20 @@ def test_snapshots_do_not_count_if_a_node_has_kept_running_behind_a_partition() 
         assert b"old" not in await read(world.nodes["n2"])
 
     simulate(0, 3, story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_flush_of_database_0_in_one_snapshot_counts_for_all_nodes(seed: int) -> None:
+    async def story(world: World) -> None:
+        keys = [*KEYS, *(f"@db1:{key}" for key in KEYS)]
+        await write(world, keys, b"old")
+        await snapshot_all(world)
+        await world.nodes["n2"].node.invalidations.invalidate(FenceKind.DATABASE_0, "", TIMEOUT_MS)
+        await world.disks.write(world.nodes["n1"].node, world.nodes["n1"].clock)
+        await start_all(world, crash_all(world), pause=0.5)
+        await world.until_whole(30)
+        for node in world.nodes.values():
+            assert await read(node, keys) == [None] * len(KEYS) + [b"old"] * len(KEYS)
+
+    simulate(seed, 3, story)

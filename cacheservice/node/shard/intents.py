@@ -66,13 +66,20 @@ class ChangeSet:
         return self.has_all or all(self._filter[bit >> 3] >> (bit & 7) & 1 for bit in self._bits_of(key))
 
     def fences(self) -> list[Fence]:
-        """Returns the fences. Raises ValueError or struct.error if the buffer is damaged."""
+        """Returns the fences. If one is of an unknown kind, every key counts as changed from now on.
+
+        Raises struct.error if the buffer is damaged.
+        """
         found: list[Fence] = []
         end = 0
         while end < self._header[1]:
             kind, version, size = _FENCE.unpack_from(self._fences, end)
             end += _FENCE.size + size
-            found.append(Fence(FenceKind(kind), bytes(self._fences[end - size : end]).decode(), version))
+            try:
+                found.append(Fence(FenceKind(kind), bytes(self._fences[end - size : end]).decode(), version))
+            except ValueError:
+                self.add_all()
+                break
         return found
 
     def clear(self) -> None:

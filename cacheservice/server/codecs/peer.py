@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
+
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.names import DATABASE_0_TAG
@@ -37,7 +39,7 @@ from cacheservice.node.operations import (
     Write,
     WriteCollection,
 )
-from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, Fence, FenceKind, plain_kind
+from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, Fence, FenceKind
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS
 from cacheservice.resp.transaction import build
@@ -47,6 +49,18 @@ from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import from_status
 
 _OUTCOMES: Final = {outcome.value: outcome for outcome in GetOutcome}
+_FENCE_FIELDS: Final[dict[FenceKind, tuple[str, ...]]] = {
+    FenceKind.TAG: ("tag",),
+    FenceKind.PREFIX: ("prefix",),
+    FenceKind.SHARED_TAG: ("tag", "spares_local"),
+    FenceKind.SHARED_PREFIX: ("prefix", "spares_local"),
+    FenceKind.UNCOPIED: ("prefix", "spares_local", "spares_copied"),
+    FenceKind.VOLATILE_TAG: ("tag", "spares_local", "only_volatile"),
+    FenceKind.DATABASE_0: ("tag",),
+    FenceKind.SHARED_DATABASE_0: ("tag", "spares_local"),
+}
+"""The field of the pattern, and the flags by field number. Older nodes refuse a new kind by its new field."""
+_FENCE_KINDS: Final = {(fields, kind in DATABASE_0_KINDS): kind for kind, fields in _FENCE_FIELDS.items()}
 
 
 def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
@@ -196,32 +210,19 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
 
 
 def fence_to_proto(fence: Fence) -> peer_pb2.Fence:
-    if fence.kind in DATABASE_0_KINDS:
-        is_shared = fence.kind is FenceKind.SHARED_DATABASE_0
-        return peer_pb2.Fence(tag=DATABASE_0_TAG, version=fence.version, spares_local=is_shared)
-    kind = plain_kind(fence.kind)
-    message = (
-        peer_pb2.Fence(tag=fence.pattern) if kind is FenceKind.TAG else peer_pb2.Fence(prefix=fence.pattern)
-    )
-    message.version = fence.version
-    message.spares_local, message.spares_copied = fence.kind is not kind, fence.kind is FenceKind.UNCOPIED
-    message.only_volatile = fence.kind is FenceKind.VOLATILE_TAG
-    return message
+    field, *flags = _FENCE_FIELDS[fence.kind]
+    values: dict[str, Any] = {field: fence.pattern, **dict.fromkeys(flags, True)}
+    return peer_pb2.Fence(version=fence.version, **values)
 
 
 def fence_from_proto(fence: peer_pb2.Fence) -> Fence:
-    if fence.only_volatile:
-        return Fence(FenceKind.VOLATILE_TAG, fence.tag, fence.version)
-    if fence.HasField("tag") and fence.tag == DATABASE_0_TAG:
-        kind = FenceKind.SHARED_DATABASE_0 if fence.spares_local else FenceKind.DATABASE_0
-        return Fence(kind, "", fence.version)
-    if fence.HasField("tag"):
-        return Fence(FenceKind.SHARED_TAG if fence.spares_local else FenceKind.TAG, fence.tag, fence.version)
-    if fence.spares_copied:
-        return Fence(FenceKind.UNCOPIED, "", fence.version)
-    return Fence(
-        FenceKind.SHARED_PREFIX if fence.spares_local else FenceKind.PREFIX, fence.prefix, fence.version
-    )
+    """Raises InvalidArgument for a kind of a later version. Any guess would remove the wrong entries."""
+    fields = tuple(field.name for field, _ in fence.ListFields() if field.name != "version")
+    is_database_0 = "tag" in fields and fence.tag == DATABASE_0_TAG
+    kind = _FENCE_KINDS.get((fields, is_database_0))
+    if kind is None or len(UnknownFieldSet(fence)):
+        raise InvalidArgument.of("fences", "of a kind that this node's version knows", "another")
+    return Fence(kind, fence.tag or fence.prefix, fence.version)
 
 
 def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, bounds: Bounds) -> Operation:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import shutil
 from collections.abc import AsyncIterator, Callable
@@ -19,6 +20,7 @@ from cacheservice.node.shard.intents import ChangeSet, UnsavedChanges
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence import intent_log, snapshot
+from cacheservice.persistence.blocks import FENCES, SnapshotBlock
 from cacheservice.persistence.files import DataFolder, UnusableFiles
 from cacheservice.ring import Ring
 from tests.resource_limits import limited
@@ -274,3 +276,59 @@ def test_too_many_fences_cover_every_key() -> None:
     assert not changes.may_have("key")
     changes.add_fence(Fence(FenceKind.TAG, "tag", 2))
     assert changes.may_have("key")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("journal", "saved_in"),
+    [("none", "log"), ("second", "log"), ("second", "journal"), ("write", "journal"), ("none", "snapshot")],
+)
+async def test_a_flush_of_database_0_holds_through_two_crashes(
+    data: Path, journal: str, saved_in: str
+) -> None:
+    """The process dies before its sweep, so that all files still have the entries."""
+    async with killed(data, journal) as node:
+        await node.set("@db1:a")
+        await save_keys(node)
+        await node.set("second")
+        node.node.shard.fence(Fence(FenceKind.DATABASE_0, "", node.node.shard.next_version()))
+        if saved_in != "log":
+            await node.set("first")
+        if saved_in == "snapshot":
+            await node.snapshot()
+    if saved_in != "log":
+        (data / "n1" / "intents").unlink()
+    for _ in range(2):
+        async with killed(data, journal, restore_after_crash=saved_in != "log") as node:
+            await node.flush()
+            assert node.held(["@db1:a", *KEYS]) == ["@db1:a"] + ["first"] * (saved_in != "log")
+
+
+@each_mode
+async def test_an_unknown_kind_of_fence_in_the_log_outdates_all_entries(data: Path, journal: str) -> None:
+    async with killed(data, journal) as node:
+        await save_keys(node)
+        node.node.shard.fence(Fence(FenceKind.TAG, "later", node.node.shard.next_version()))
+    log = data / "n1" / "intents"
+    log.write_bytes(re.sub(rb"(?s)\x01(?=.{12}later)", b"\x7f", log.read_bytes()))
+    assert await restored(data, journal, restore_after_crash=True) == await restored(data, journal) == []
+
+
+@pytest.mark.parametrize("file", ["snapshot", "journal"])
+async def test_an_unknown_kind_of_fence_makes_a_file_unusable(
+    data: Path, monkeypatch: pytest.MonkeyPatch, file: str
+) -> None:
+    block = SnapshotBlock(FENCES, 0, [("later", b"\x7f" + bytes(8))])
+    with monkeypatch.context() as patch:
+        async with killed(data, "write") as node:
+            await node.set("first")
+            node.node.shard.fence(Fence(FenceKind.TAG, "later", node.node.shard.next_version()))
+            if file == "snapshot":
+                patch.setattr(snapshot, "fence_row", lambda _: next(iter(block.rows)))
+                await node.snapshot()
+            else:
+                patch.setattr("cacheservice.persistence.journal.blocks_of", lambda _: iter([block]))
+                await node.flush()
+    with pytest.raises(UnusableFiles, match=rf"\.{file}.*kind of invalidation"):
+        await restored(data, "write")
+    await restored(data, "write", skip_unusable_files=True)

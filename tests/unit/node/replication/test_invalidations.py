@@ -423,3 +423,30 @@ async def test_a_backlog_is_bounded_in_bytes(cluster: Cluster, monkeypatch: pyte
         invalidations.record(Fence(FenceKind.PREFIX, prefix, version))
     await asyncio.sleep(1)
     assert 21 <= sum(count for _, target, count in fences_sent(cluster) if target == "n2") <= 25
+
+
+async def test_a_flush_of_database_0_on_the_losing_side_is_repeated(cluster: Cluster) -> None:
+    await cluster.write("n1", "@db1:a", b"v")
+    await cluster.split("n3", "n4")
+    await invalidate(cluster, "n3", FenceKind.DATABASE_0, "")
+    await asyncio.sleep(1)
+    await cluster.execute("n1", *(Set(key, b"w") for key in [*KEYS, "@db1:a"]))
+    await cluster.heal()
+    assert await cluster.values("n1", [*KEYS, "@db1:a"]) == [None] * len(KEYS) + [b"w"]
+
+
+async def test_an_invalidation_fails_if_a_member_does_not_know_its_kind(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    older = cluster.nodes["n2"].invalidations
+    next_version = older.next_version
+
+    def refuse(*_: object) -> int:
+        raise NotReady("unknown kind")
+
+    monkeypatch.setattr(older, "apply", refuse)
+    monkeypatch.setattr(older, "next_version", lambda *args: refuse() if args[2] else next_version(*args))
+    with pytest.raises(NotReady, match="n2 did not confirm") as refusal:
+        await invalidate(cluster, "n1", FenceKind.DATABASE_0, "")
+    assert refusal.value.metadata["invalidation"] == "refused"
+    assert await cluster.values("n2", KEYS) == [b"v"] * len(KEYS)
