@@ -211,6 +211,8 @@ class JournalFlusher:
         now_ms = self._clock.now_ms() if records.size or records.needs_time else 0
 
         def append() -> None:
+            # A write on this disk is found again only if the disk also knows the write's term.
+            self._folder.manifest.sync()
             self._folder.reserve_space(needed)
             writer.append(blocks_of(records), now_ms, is_atomic=records.is_atomic)
             if records.size and writer is not self._listed:

@@ -77,7 +77,9 @@ class ManifestFile:
         self.unusable: dict[Path, Exception] = {}
         """The copies that must not be overwritten, with the reason."""
         self._paths = [folder / name for name in MANIFEST_FILES]
-        self._lock = Lock()
+        self._writing = Lock()
+        self._staging = Lock()
+        self._staged: dict[str, object] | None = None
         found: list[Manifest] = []
         damaged: dict[Path, Exception] = {}
         for path in self._paths:
@@ -98,7 +100,21 @@ class ManifestFile:
 
     def update(self, **fields: object) -> None:
         """Changes fields of the manifest, and blocks until it is durable. Raises OSError."""
-        with self._lock:
+        self.stage(**fields)
+        self.sync()
+
+    def stage(self, **fields: object) -> None:
+        """Queues changes for the next `sync`, without waiting for the disk."""
+        with self._staging:
+            self._staged = (self._staged or {}) | fields
+
+    def sync(self) -> None:
+        """Blocks until all changes are durable, also those whose write has failed before. Raises OSError."""
+        with self._writing:
+            with self._staging:
+                fields, self._staged = self._staged, None
+            if fields is None and self._torn is None:
+                return
             self.content = self.content.model_copy(update=fields)
             text = self.content.model_dump_json().encode()
             data = b"\n".join((_FIRST_LINE, xxh3_64_hexdigest(text).encode(), text, b""))

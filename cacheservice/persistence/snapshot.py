@@ -294,17 +294,12 @@ class Snapshots:
         if self._folder is None:
             return None
         manifest = self._folder.manifest
-        latest = manifest.content.vote
 
         def write() -> bool:
             if self._lock is None:
                 return False
             try:
-                # Calls that have queued up behind a slow disk share one write.
-                if latest != manifest.content.vote or not self._is_vote_saved:
-                    # The vote is read first, because `save` replaces it last.
-                    vote, stays_final = latest, self._stop is not None and self._stop.is_final
-                    manifest.update(vote=vote, **({} if stays_final else {"is_final": False}))
+                manifest.sync()
                 self._is_vote_saved = True
             except OSError as error:
                 if self._is_vote_saved:
@@ -313,13 +308,11 @@ class Snapshots:
             return self._is_vote_saved
 
         def save(vote: Vote) -> asyncio.Future[bool]:
-            nonlocal latest
-            if self._stop is not None:
-                self._stop.observe(vote.accepted)
-            latest = encode(vote)
+            stays_final = self._stop is not None and self._stop.observe(vote.accepted)
+            manifest.stage(vote=encode(vote), **({} if stays_final else {"is_final": False}))
             return asyncio.shield(asyncio.wrap_future(self._voting.submit(write)))
 
-        return VoteStorage(manifest.content.disk, save, decode(latest))
+        return VoteStorage(manifest.content.disk, save, decode(manifest.content.vote))
 
     async def run(self, node: Node) -> None:
         """Writes snapshots on schedule; never returns."""
@@ -378,11 +371,9 @@ class Snapshots:
                 await self._write_or_log(node)
                 if self.stats.written > written and stop.observe(node.ownership.configuration):
                     is_empty = node.regions is None or node.regions.is_empty
+                    manifest.stage(is_final=True, is_outbox_empty=is_empty)
                     with suppress(OSError):
-                        # In the thread of the votes, so that it cannot overtake one that clears the flag.
-                        await asyncio.wrap_future(
-                            self._voting.submit(manifest.update, is_final=True, is_outbox_empty=is_empty)
-                        )
+                        await asyncio.wrap_future(self._voting.submit(manifest.sync))
         except TimeoutError:
             _log.error("there was no time for a final snapshot; the previous one is kept")
             # If the volume hangs, the cancellation never completes.

@@ -238,7 +238,7 @@ class History:
                 version = self.version(holders.primary, key)
                 is_latest = key in self.lost or version == self.acknowledged.get(key, 0)
                 self.check(is_latest, f"a {key[0].name} write is lost\n{key[1]} is read from {names[0]}")
-                if self.chance(0.6) and self.running[holders.primary].is_vote_saved:
+                if self.chance(0.6) and all(self.running[name].is_vote_saved for name in names):
                     self.acknowledged[key] = next(self.ids)
                     self.lost.discard(key)
                     self.store(key, self.acknowledged[key], names)

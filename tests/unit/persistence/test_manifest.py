@@ -29,6 +29,31 @@ async def test_a_vote_survives_a_torn_copy(tmp_path: Path, torn: str) -> None:
     assert (second.disk, second.vote) == (first.disk, Vote(7))
 
 
+@pytest.mark.parametrize("is_repaired", [False, True])
+async def test_no_write_is_durable_before_the_vote(tmp_path: Path, is_repaired: bool) -> None:
+    async with life(tmp_path, journal="write") as node:
+        storage, journal = (
+            node.snapshots.vote_storage(vote_to_bytes, vote_from_bytes),
+            node.node.shard.journal,
+        )
+        assert storage is not None
+        assert journal is not None
+        await node.set("before")
+        path = tmp_path / "n1" / MANIFEST_FILES[0]
+        path.unlink()
+        path.mkdir()
+        assert not await storage.save(Vote(7))
+        if is_repaired:
+            path.rmdir()
+        await node.set("after")
+        assert journal.refuses(["after"]) != is_repaired
+    if is_repaired:
+        async with life(tmp_path, journal="write") as node:
+            storage = node.snapshots.vote_storage(vote_to_bytes, vote_from_bytes)
+        assert storage is not None
+        assert storage.vote == Vote(7)
+
+
 def test_a_clone_for_another_node_has_no_vote(tmp_path: Path) -> None:
     original = ManifestFile(tmp_path, "shop", "n1")
     original.update(vote=b"\xff")
