@@ -284,15 +284,24 @@ class Node:
 
     def progress(self) -> Progress:
         replicator, ownership = self.replicator, self.ownership
+        is_failing = self.shard.journal is not None and bool(self.shard.journal.failure)
         has_backlog = (
             replicator.hints
             or self.reconciliation.is_pending
             or (self.regions is not None and self.regions.custody.has_backlog)
             or not ownership.configuration.members.isdisjoint(self.invalidations.sender.lacking())
             or (replicator.writes_in_flight and not ownership.is_serving())
+            # The disk may lack fences from the time in which this node was excluded.
+            or (is_failing and ownership.stale_below and ownership.configuration.is_lagging)
         )
         dropped_hints = replicator.hints.has_gap or self.replica.borrowed.has_gap
-        return Progress(not has_backlog, self.handoff.completed, dropped_hints, self.reconciliation.has_gap)
+        return Progress(
+            not has_backlog,
+            self.handoff.completed,
+            dropped_hints,
+            self.reconciliation.has_gap,
+            has_failing_disk=is_failing and not self.reconciliation.is_pending,
+        )
 
     async def finish_writes(self, node_ids: Collection[str]) -> None:
         while requests := self.replicator.requests_to(node_ids):

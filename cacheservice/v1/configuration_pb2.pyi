@@ -540,6 +540,7 @@ class NodeStatus(_message.Message):
     TRUSTS_SNAPSHOT_FIELD_NUMBER: _builtins.int
     IS_NEW_FIELD_NUMBER: _builtins.int
     UNCERTAIN_MS_FIELD_NUMBER: _builtins.int
+    HAS_FAILING_DISK_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its Seat.process."""
     disk: _builtins.int
@@ -574,6 +575,8 @@ class NodeStatus(_message.Message):
     """True if its process knows no committed term in which it was a member."""
     uncertain_ms: _builtins.int
     """Downtime that it has deducted from restored entries, and that only its wall clock measured."""
+    has_failing_disk: _builtins.bool
+    """True if it asks to be excluded: its journal fails, and it has no writes left to offer."""
     @_builtins.property
     def place(self) -> Global___RingPlace:
         """The place that it asks for; absent while it starts or leaves."""
@@ -619,10 +622,11 @@ class NodeStatus(_message.Message):
         trusts_snapshot: _builtins.bool = ...,
         is_new: _builtins.bool = ...,
         uncertain_ms: _builtins.int = ...,
+        has_failing_disk: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "trusts_snapshot", b"trusts_snapshot", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "trusts_snapshot", b"trusts_snapshot", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

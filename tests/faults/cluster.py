@@ -7,14 +7,15 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e.network import NetworkOfHosts
 
 HTTP_PORT = 7800
+VOLUME_BYTES = 128 << 20
 
 
 class Cluster:
@@ -35,6 +36,27 @@ class Cluster:
         self._flags = {**flags, self.spare: flags[1]}
         self._clock_offsets = clock_offsets
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._volumes: dict[int, Path] = {}
+
+    def mount_volumes(self) -> None:
+        """Gives each node a small file system as its data folder."""
+        for host in self.hosts:
+            volume = (self._folder / f"volume{host}").absolute()
+            volume.mkdir()
+            subprocess.run(("mount", "-t", "tmpfs", "-o", f"size={VOLUME_BYTES}", "none", volume), check=True)
+            self._volumes[host] = volume
+            self._flags[host] = (*self._flags[host], "--data-dir", str(volume / "data"))
+
+    @contextmanager
+    def full_disks(self, *hosts: int) -> Iterator[None]:
+        fillers = [self._volumes[host] / "filler" for host in hosts]
+        for filler in fillers:
+            with filler.open("wb", buffering=0) as file, suppress(OSError):
+                while True:
+                    file.write(bytes(1 << 20))
+        yield
+        for filler in fillers:
+            filler.unlink()
 
     async def form(self) -> None:
         """Starts all nodes, and waits until they serve."""
@@ -87,6 +109,8 @@ class Cluster:
                 _signal_with_workers(process.pid, signal.SIGKILL)
             process.wait()
         self.network.close()
+        for volume in self._volumes.values():
+            subprocess.run(("umount", volume), check=True)
 
     def _command(self, host: int) -> list[str]:
         return [

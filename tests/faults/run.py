@@ -79,6 +79,8 @@ class Run:
 
     async def _drive(self, cluster: Cluster, history: History) -> None:
         async with asyncio.timeout(self.seconds + OVERTIME_SECONDS), AsyncExitStack() as stack:
+            if self.scenario.has_volumes:
+                cluster.mount_volumes()
             await cluster.form()
             await asyncio.sleep(SETTLING_SECONDS)
             await self._preload(cluster)

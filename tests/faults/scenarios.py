@@ -59,6 +59,18 @@ def pause(seconds: float) -> Fault:
     return fault
 
 
+def fill_disks(count: int, seconds: float, then: Fault | None = None) -> Fault:
+    """Fills the disks of `count` hosts. After `seconds`, the fault `then` hits the first of them."""
+
+    async def fault(cluster: Cluster, host: int) -> None:
+        with cluster.full_disks(*[host, *cluster.others(host)][:count]):
+            await asyncio.sleep(seconds)
+            if then:
+                await then(cluster, host)
+
+    return fault
+
+
 def drop_packets(add_rules: Callable[[Cluster, int], None], seconds: float) -> Fault:
     async def fault(cluster: Cluster, host: int) -> None:
         await asyncio.to_thread(add_rules, cluster, host)
@@ -98,6 +110,8 @@ class Scenario:
     """Number of unused entries, which make a handoff take a while."""
     is_full: bool = False
     """Whether a client keeps the memory of the nodes full."""
+    has_volumes: bool = False
+    """Whether each node has a file system of its own, which a fault can fill."""
     is_partition: bool = False
     """Whether the fault separates the nodes while clients reach both sides."""
     keeps_majority: bool = True
@@ -122,6 +136,8 @@ class Scenario:
 COMPRESSION = ("--compression", "dictionary")
 SNAPSHOTS = ("--data-dir", "data", *COMPRESSION)
 JOURNAL = (*SNAPSHOTS, "--journal", "write", "--snapshot-seconds", "5")
+VOLUMES = ("--journal", "write", "--snapshot-seconds", "5", "--warmup-timeout-seconds", "5")
+"""A node that starts with a full disk reports ready only after the warmup timeout."""
 SKEW = {1: 20, 2: -20}
 
 SCENARIOS = {
@@ -159,6 +175,14 @@ SCENARIOS = {
         (*SNAPSHOTS, "--snapshot-seconds", "3"),
         keeps_majority=False,
         loses_writes=True,
+    ),
+    "disk-full": Scenario(fill_disks(1, 20), 6, VOLUMES, has_volumes=True),
+    "disk-full-term": Scenario(fill_disks(1, 3, restart(SIGTERM)), 6, VOLUMES, has_volumes=True),
+    "disk-full-all-kill": Scenario(
+        fill_disks(1, 3, restart_all(SIGKILL)), 6, VOLUMES, has_volumes=True, keeps_majority=False
+    ),
+    "two-disks-full-kill": Scenario(
+        fill_disks(2, 3, restart(SIGKILL)), 6, VOLUMES, has_volumes=True, keeps_majority=False
     ),
     "mixed-term": Scenario(
         restart(SIGTERM),

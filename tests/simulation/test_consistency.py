@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from tests.simulation.history import (
     UNKNOWN,
     Call,
@@ -52,7 +52,7 @@ class Story:
             virtual_nodes=8,
             max_skew_ms=random.choice((0, 500, 5_000, 3_600_000)),
             max_bytes=kind.max_bytes,
-            namespaces=Namespaces(NamespacePolicy(is_strict=kind.is_strict)),
+            namespaces=Namespaces(NamespacePolicy(is_strict=kind.is_strict, journal=kind.journal)),
         )
         self.world.network.max_delay_ms = random.choice((1, 5, 30))
         self.world.replication_factor = random.choice((2, 2, 3))
@@ -129,6 +129,25 @@ class Story:
         )
         await lasting
 
+    async def full_disks(self) -> None:
+        """One full disk must not stop the service. Then disks fill and recover, and nodes crash."""
+        world, random, names = self.world, self._random, sorted(self.world.nodes)
+        world.disks.full.add(random.choice(names))
+        await asyncio.sleep(random.choice((3, 3, 17)))
+        await self._require_service(list(world.nodes.values()))
+        for _ in range(4):
+            world.disks.full = set(random.sample(names, random.randint(0, 2)))
+            await self._pause(2)
+            crashed = random.sample(names, random.choice((0, 0, 1, 2, len(names))))
+            for node_id in crashed:
+                world.crash(node_id)
+            for node_id in crashed:
+                world.start(node_id)
+                await self._pause(0.5)
+            await asyncio.sleep(random.uniform(0, 2))
+        world.disks.full.clear()
+        self._nemesis.excused.append((now(), now()))
+
     async def _in_turn(self, *faults: Callable[[float], Awaitable[None]]) -> None:
         # A node is out until it has caught up. A second long fault can thus take both of two copies.
         may_lose_keys = self.world.replication_factor == 2 and not self._kind.is_strict
@@ -201,6 +220,7 @@ class Kind:
     is_exact: bool = True
     """Whether read-modify-write must be exact. That needs three nodes, no evictions and no forks."""
     is_strict: bool = False
+    journal: JournalMode = JournalMode.NONE
     max_bytes: int = 1 << 20
     min_nodes: int = 3
     workload: type[Workload] = Workload
@@ -217,6 +237,8 @@ KINDS = {
     "strict-split": Kind(Story.split, is_strict=True),
     "strict": Kind(Story.overlap, is_strict=True),
     "majority": Kind(Story.lasting_fault, is_strict=True),
+    "disks": Kind(Story.full_disks, journal=JournalMode.WRITE),
+    "strict-disks": Kind(Story.full_disks, is_strict=True, journal=JournalMode.WRITE),
     "transactions": Kind(Story.ring, workload=TransactionWorkload),
     "strict-transactions": Kind(Story.overlap, is_strict=True, workload=TransactionWorkload),
 }

@@ -10,12 +10,15 @@ import pytest
 from cacheservice.errors import NotOnDisk
 from cacheservice.node.operations import Delete, Get, Operation, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from tests.simulation.test_partitions import call, invalidate_tag, key_of, simulate
+from tests.simulation.test_partitions import MIXED_KEYS, call, invalidate_tag, key_of, simulate
 from tests.simulation.world import World
 
 pytestmark = pytest.mark.slow
 
 JOURNALED = Namespaces(NamespacePolicy(journal=JournalMode.WRITE))
+STRICT_CARTS = Namespaces(
+    NamespacePolicy(), {"cart": NamespacePolicy(is_strict=True, journal=JournalMode.WRITE)}
+)
 HOUR_MS = 3_600_000
 
 
@@ -95,6 +98,64 @@ def test_a_node_with_a_full_disk_can_be_drained() -> None:
         await call(world, "n1", Delete(key))
 
     simulate(3, story, JOURNALED)
+
+
+def test_the_last_holder_hands_its_keys_over_despite_a_full_disk() -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "n2")
+        await call(world, "n1", Set(key, b"old"))
+        world.crash("n1")
+        await call(world, "n2", Set(key, b"new"))
+        world.disks.full.add("n2")
+        world.start("n1")
+        await asyncio.sleep(5)
+        await writable(world)
+        async with asyncio.timeout(10):
+            await world.drain(world.nodes["n2"])
+        assert (await call(world, "n1", Get(key))).value == b"new"
+
+    simulate(3, story, JOURNALED)
+
+
+async def writable(world: World) -> list[str]:
+    """Returns the keys that each node writes at the first attempt."""
+    results = [
+        (key, await host.spawn(host.serve(Set(key, b"v", tags=("t",)), 2_000)))
+        for host in world.nodes.values()
+        for key in MIXED_KEYS
+    ]
+    failed = {key for key, [result] in results if isinstance(result, Exception)}
+    return [key for key in MIXED_KEYS if key not in failed]
+
+
+@pytest.mark.parametrize("namespaces", [JOURNALED, STRICT_CARTS], ids=["journaled", "strict"])
+@pytest.mark.parametrize("seconds", [2, 20])
+def test_the_majority_goes_on_without_a_full_disk(namespaces: Namespaces, seconds: float) -> None:
+    async def story(world: World) -> None:
+        await writable(world)
+        world.disks.full.add("n2")
+        await asyncio.sleep(seconds)
+        assert await writable(world) == MIXED_KEYS
+        await invalidate_tag(world, "t")
+        world.disks.full.clear()
+        await world.until_whole(10)
+        await restart(world, "n1", "n2", "n3")
+        assert not any(len(host.node.shard.store) for host in world.nodes.values())
+
+    simulate(3, story, namespaces)
+
+
+def test_volatile_keys_are_served_while_one_disk_after_the_other_fills() -> None:
+    async def story(world: World) -> None:
+        for node_id in world.nodes:
+            world.disks.full.add(node_id)
+            await asyncio.sleep(20)
+            assert await writable(world) == (MIXED_KEYS if node_id == "n1" else MIXED_KEYS[10:])
+        world.disks.full = {"n2"}
+        await asyncio.sleep(3)
+        assert await writable(world) == MIXED_KEYS
+
+    simulate(3, story, STRICT_CARTS)
 
 
 @pytest.mark.parametrize("old_tag", ["t", "other"])

@@ -213,6 +213,7 @@ class Workload:
     def _candidates(self, key: str) -> list[SimNode]:
         """Returns the nodes, stalled ones too: the owners first as the Python client, or in any order."""
         nodes = [node for node in self._world.nodes.values() if node.is_open]
+        nodes = nodes or list(self._world.nodes.values())
         self._random.shuffle(nodes)
         if self._random.random() < 0.6:
             owners = list(nodes[0].ring.owners(key, 2))

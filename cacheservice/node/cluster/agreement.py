@@ -32,7 +32,13 @@ from cacheservice.node.cluster.configuration import (
 from cacheservice.node.cluster.joining import evidence_needed, has_durable_majority, missing_pods
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
+from cacheservice.node.cluster.succession import (
+    Survey,
+    changes_nothing,
+    choose_participants,
+    successor,
+    without_failing_disks,
+)
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import RingMember
@@ -396,7 +402,12 @@ class Agreement:
         task, members = self._pings.pop(node_id), self._ownership.configuration.members
         if node_id in members and not task.cancelled():
             status = task.result()
-            if status is None or status.unreachable & members or not self._is_in_term(node_id, status):
+            if (
+                status is None
+                or status.unreachable & members
+                or status.progress.has_failing_disk
+                or not self._is_in_term(node_id, status)
+            ):
                 self._needs_review.set()
 
     def _keep(self, task: asyncio.Task[object]) -> None:
@@ -518,11 +529,11 @@ class Agreement:
         async with self._reviewing:
             promised_at = self._promised_at
             survey = await self._poll(forgotten)
-            participants = choose_participants(survey, self._node_id)
-            if promised_at != self._promised_at or self._node_id not in participants:
-                return False
             highest = max(status.vote.promised for status in survey.statuses.values())
             ballot = ((highest >> PROPOSER_BITS) + 1) << PROPOSER_BITS | self._own_bits()
+            participants = self._choose(survey, ballot)
+            if promised_at != self._promised_at or self._node_id not in participants:
+                return False
             draft, current = successor(survey, participants, ballot), self._ownership.configuration
             if draft is None:
                 self.has_quorum = False
@@ -535,6 +546,9 @@ class Agreement:
                 return True
             self._needs_review.set()
             return False
+
+    def _choose(self, survey: Survey, ballot: int) -> frozenset[str]:
+        return without_failing_disks(survey, choose_participants(survey, self._node_id), ballot)
 
     async def _poll(self, forgotten: frozenset[str]) -> Survey:
         """Asks the nodes for their statuses. A member that is already late gets a fifth of the usual time."""
@@ -556,7 +570,12 @@ class Agreement:
         stopped = frozenset(starting | ended & (closed | self._peers.view.left))
         dead = self._dead() - alive
         founder = next(iter(self.initial_pods), "")
-        return Survey(statuses, alive, dead, self._overdue(), forgotten, stopped, missing, founder)
+        overdue = self._overdue().union(
+            each
+            for each, status in statuses.items()
+            if status.is_leaving and status.progress.has_failing_disk
+        )
+        return Survey(statuses, alive, dead, overdue, forgotten, stopped, missing, founder)
 
     async def _check_seeds(self, statuses: dict[str, Status]) -> Evidence:
         """Returns the next `Configuration.missing_evidence`; see joining.py.
@@ -598,7 +617,7 @@ class Agreement:
             return False
         promised = replace(survey, statuses={**survey.statuses, **promises})
         if promised.latest().term != survey.latest().term and (
-            promised.latest().missing_evidence or choose_participants(promised, self._node_id) != participants
+            promised.latest().missing_evidence or self._choose(promised, ballot) != participants
         ):
             return False  # Another proposer was faster, and may have excluded a participant or missed a seed.
         proposal = successor(promised, participants, ballot)

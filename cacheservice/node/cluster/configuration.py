@@ -257,6 +257,11 @@ class Configuration:
                 awaited.update(placed.awaited(self.seats))
         return sorted(awaited)
 
+    def has_left_behind(self, node_id: str) -> bool:
+        """Whether a node is in sync for no journaled or strict key, as the members went on without it."""
+        is_out = self.term > 0 and node_id not in self.members
+        return is_out and self.has_all_quorums and node_id not in self.awaited()
+
     def refuses_keys(self, guarantee: Guarantee) -> bool:
         """Whether keys are unavailable, because they lack their quorum or their holders are away."""
         if guarantee is Guarantee.VOLATILE and self.term and (self.missing_evidence or self.unheard()):
@@ -331,6 +336,8 @@ class Progress(NamedTuple):
     """Whether the node had more hints than fit, so that a full comparison is needed."""
     dropped_forked_keys: bool = False
     """Whether the node wrote more keys without a majority than it can remember."""
+    has_failing_disk: bool = False
+    """Whether the node asks to be excluded: its journal fails, and it has no writes left to offer."""
 
 
 @dataclass(frozen=True, slots=True)

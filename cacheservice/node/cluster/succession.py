@@ -1,7 +1,8 @@
 """Derives the next configuration from the nodes' statuses. A pure function; these are all of its rules:
 
 1. The members are nodes that can all reach each other. They need a majority of the previous voters, or must
-   not be outnumbered by voters that may still be running (`_quorum_of`).
+   not be outnumbered by voters that may still be running (`_quorum_of`). A majority leaves out the nodes
+   whose disks fail (`without_failing_disks`).
 2. An owner that is not a member falls behind the members of its rank, because it misses their writes.
 3. Once all nodes are back and all hints are delivered, the earlier ranks apply again.
 4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
@@ -53,7 +54,7 @@ class Survey:
     dead: frozenset[str] = frozenset()
     """Nodes that have died or left, according to gossip."""
     overdue: frozenset[str] = frozenset()
-    """Nodes that have been excluded for too long to wait for them."""
+    """Nodes that have been excluded for too long to wait for them, or that stop with a failing disk."""
     forgotten: frozenset[str] = frozenset()
     """Nodes whose disks an operator has given up."""
     stopped: frozenset[str] = frozenset()
@@ -147,6 +148,28 @@ def choose_participants(survey: Survey, proposer: str = "") -> frozenset[str]:
         )
         chosen.remove(max(ranked)[-1])
     return frozenset(chosen)
+
+
+def without_failing_disks(survey: Survey, nodes: frozenset[str], term: int) -> frozenset[str]:
+    """Leaves out the nodes whose disks fail, if the others can then serve the strongest guarantee in use.
+
+    A write needs the disks of all holders. But a term that admits a process or ends a partition takes all
+    nodes, because it must learn of their writes.
+    """
+    failing = {each for each in nodes if survey.statuses[each].progress.has_failing_disk}
+    if not 0 < 2 * len(failing) < len(nodes) or any(survey.statuses[each].is_new for each in nodes):
+        return nodes
+    draft = successor(survey, nodes - failing, term)
+    if draft is None or draft.missing_evidence != survey.latest().missing_evidence:
+        return nodes
+    strongest = max(draft.placements)
+    can_serve = (
+        strongest is not Guarantee.VOLATILE
+        and all(placed.majority_term == term for placed in draft.placements.values())
+        and failing.isdisjoint(draft.placements[strongest].awaited(draft.seats))
+        and not any(_may_have_own_writes(each, survey.statuses[each], draft) for each in failing)
+    )
+    return nodes - failing if can_serve else nodes
 
 
 def successor(survey: Survey, participants: frozenset[str], term: int) -> Configuration | None:
@@ -557,8 +580,8 @@ class _Succession:
                 # Journals differ by the writes that were in flight, so all but one are compared.
                 # A clock that is ahead has expired entries early, which the others must not drop too.
                 status = self._present[node_id]
-                is_incomplete = status.restored == INCOMPLETE
-                return rank, _Standing.RESTARTED, status.uncertain_ms, is_incomplete, seats[node_id].disk
+                flaws = status.progress.has_failing_disk, status.uncertain_ms, status.restored == INCOMPLETE
+                return rank, _Standing.RESTARTED, *flaws, seats[node_id].disk
             return rank, _Standing.REJOINED if seats[node_id].joined == self._term else _Standing.UNBROKEN
 
         order = sorted(set(map(standing, placed.ranks)))
@@ -647,6 +670,16 @@ class _Succession:
 
 def _voters(seats: Mapping[str, Seat]) -> Voters:
     return frozenset((node_id, seat.disk) for node_id, seat in seats.items())
+
+
+def _may_have_own_writes(node_id: str, status: Status, winner: Configuration) -> bool:
+    """Whether the node may have served separately, and has not begun a term with the winners since."""
+    return (
+        not status.vote.is_committed
+        or node_id in dict(winner.volatile.rivals)
+        or _has_diverged(status, winner.placements)
+        or _has_unlisted_writes(node_id, status, winner.volatile)
+    )
 
 
 def _has_diverged(status: Status, winners: Mapping[Guarantee, Placement]) -> bool:

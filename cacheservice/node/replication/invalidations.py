@@ -396,7 +396,8 @@ class Invalidations:
             await durable.future
             if (failure := durable.result()) and not journal.failure:
                 raise NotReady(f"invalidated, but not yet on the disk of {self._node_id}: {failure}")
-        disk_error = failure if failure and any(map(journal.may_hold, fences)) else ""
+        is_needed = failure and not self._ownership.configuration.has_left_behind(self._node_id)
+        disk_error = failure if is_needed and any(map(journal.may_hold, fences)) else ""
         return Applied(removed, disk_error, is_unsaved=bool(failure))
 
     def _wait_durable(self, fences: list[Fence], timeout_ms: int) -> Deferred[str] | None:

@@ -170,7 +170,10 @@ class Replica:
         if are_used:
             for key in keys:
                 self._shard.store.warm(key)
-        return self._when_durable(keys, self._shard.versions(keys), timeout_ms)
+        versions, journal = self._shard.versions(keys), self._shard.journal
+        if journal is not None and journal.failure and all(map(self._ownership.is_primary, keys)):
+            return versions  # The sender only verifies its copies, so that it can take over from this node.
+        return self._when_durable(keys, versions, timeout_ms)
 
     def accept_handoff(
         self,
