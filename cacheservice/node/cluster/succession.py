@@ -516,6 +516,9 @@ class _Succession:
             has_joined = 0 < joined <= status.vote.accepted.term  # `_has_gap` relies on this.
             new = Seat(status.process, status.disk, self._term, is_unsaved=not status.is_vote_saved)
             seats[node_id] = self._last.seats[node_id] if has_joined else new
+            if joined == self._last.term and not (status.vote.is_committed or status.is_vote_saved):
+                # The disk may have failed between that term's promise and its accept.
+                seats[node_id] = seats[node_id]._replace(is_unsaved=True)
         return dict(sorted(seats.items()))
 
     def _target(self, seats: Mapping[str, Seat]) -> tuple[RingMember, ...]:

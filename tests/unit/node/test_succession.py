@@ -344,6 +344,18 @@ def test_a_half_waits_for_a_voter_that_cannot_save_until_it_has_stopped() -> Non
     assert DURABLE in served(nodes.elect("b", stopped="a"))
 
 
+def test_a_disk_that_fails_between_promise_and_accept_is_not_taken_for_an_old_copy() -> None:
+    nodes = Nodes("ab")
+    on_disk = nodes.statuses["b"].vote
+    nodes.update("b", process=1)
+    unfinished = nodes.elect("ab")
+    nodes.update("ab", vote=Vote(unfinished.term, unfinished))
+    nodes.update("b", is_vote_saved=False)
+    nodes.elect("ab")
+    nodes.update("b", process=2, vote=on_disk._replace(promised=unfinished.term), is_vote_saved=True)
+    assert "b" in nodes.elect("ab").placements[DURABLE].disks
+
+
 def test_a_single_voter_must_save_its_vote_to_admit_others() -> None:
     nodes = Nodes("a")
     nodes.update("a", is_vote_saved=False)

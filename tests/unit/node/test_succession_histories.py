@@ -44,6 +44,8 @@ class Faults(Flag):
     WIPED_DISKS = auto()
     UNMOUNTED_DISKS = auto()
     """A node runs with an empty folder for a while, and then gets its disk back."""
+    UNSAVED_ACCEPTS = auto()
+    """Like UNSAVED_VOTES, and a disk may also fail between a promise and the accept."""
 
 
 @dataclass
@@ -136,7 +138,7 @@ class History:
         elif self.chance(self.crash_rate) or has_left(name, status):
             self.log.append(f"{name} ends")
             del self.running[name]
-        elif Faults.UNSAVED_VOTES in self.faults and self.chance(0.25):
+        elif self.faults & (Faults.UNSAVED_VOTES | Faults.UNSAVED_ACCEPTS) and self.chance(0.25):
             self.log.append(f"{name} {'cannot' if status.is_vote_saved else 'can'} save votes")
             self.update(name, is_vote_saved=not status.is_vote_saved)
             self.vote(name, status.vote)
@@ -205,6 +207,13 @@ class History:
         self.count_losses()
         accepting = self.some(participants, 1 if is_calm or self.chance(self.finish_rate) else 0.5)
         committing = self.some(participants, 1 if is_calm else 0.85) if accepting == participants else []
+        may_fail = Faults.UNSAVED_ACCEPTS in self.faults and not is_calm
+        for name in self.some(accepting, 0.2) if may_fail else ():
+            if self.running[name].is_vote_saved:
+                self.log.append(f"{name} saves its promise, and then no votes")
+                self.vote(name, self.running[name].vote._replace(promised=term))
+                self.update(name, is_vote_saved=False)
+                committing = []
         for name in participants:
             promise = self.running[name].vote._replace(promised=term)
             self.vote(name, Vote(term, proposal, name in committing) if name in accepting else promise)
