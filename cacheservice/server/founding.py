@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from cacheservice.node.cluster.configuration import Evidence
-from cacheservice.node.cluster.joining import evidence_to_enter, missing_pods
+from cacheservice.node.cluster.joining import evidence_to_enter, foreign_nodes, missing_pods
 from cacheservice.node.node import Node
 from cacheservice.persistence.files import UnusableFiles, format_list, unused_journaled_folders
 from cacheservice.persistence.threads import in_thread
@@ -19,10 +19,19 @@ _FOLDER_DOCS = "docs/operations/persistence.md#starting-with-an-empty-folder"
 async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     """Describes why a starting node must not enter the ring yet; empty if it may go on.
 
-    Raises UnusableFiles if no cluster is running, and data_dir has journaled entries that no node restores.
+    Raises UnusableFiles if no cluster is running, and data_dir has journaled entries that no node restores;
+    or if the node's folder and other nodes belong to separately founded clusters with such entries.
     """
     members = {member.node_id for member in gossip.members if member.is_reachable}
     statuses = await node.agreement.statuses(members)
+    if foreign := foreign_nodes(node.node_id, statuses):
+        raise UnusableFiles(
+            f"cannot start, because the cluster of {format_list(foreign)} was founded separately from that "
+            f"of this node's folder in {settings.data_dir}, as when all nodes start without their volumes. "
+            "Joining would discard journaled or strict entries. To keep this folder's cluster, stop those "
+            "nodes and start them with their volumes of it. To keep theirs, move this folder out of data_dir "
+            f"({_FOLDER_DOCS})"
+        )
     is_running = any(status.vote.accepted.term and status.place for status in statuses.values())
     # Nodes that share data_dir have locked their folders by the time they respond.
     unused = "" if is_running or node.agreement.vote.accepted.term else await _unused_folders(settings)

@@ -15,9 +15,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from cacheservice.node.cluster.configuration import Configuration, Evidence, Placement, Status
+from cacheservice.node.cluster.configuration import Configuration, Evidence, Placement, Status, Vote
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.ring import shared_ring
 
 
 def evidence_needed(node_id: str, statuses: Mapping[str, Status]) -> Evidence:
@@ -67,6 +68,36 @@ def has_durable_majority(statuses: Mapping[str, Status]) -> bool:
     """Whether the nodes can serve journaled or strict keys, which need no evidence."""
     placements = Survey(statuses).latest().placements
     return any(_has_majority(placements[each], statuses) for each in placements.keys() - {Guarantee.VOLATILE})
+
+
+def foreign_nodes(node_id: str, statuses: Mapping[str, Status]) -> list[str]:
+    """Returns the nodes of separately founded clusters that keep a starting node out of the ring.
+
+    A second cluster is founded when all nodes start without their volumes. Merging the two would discard the
+    journaled and strict writes of one, so an operator must choose. A cluster that runs may still be rejoined.
+    """
+    own = statuses[node_id].vote
+    foreign = sorted(each for each, status in statuses.items() if _are_in_conflict(own, status.vote))
+    running = {each for each, status in statuses.items() if status.place and status.vote.accepted.term}
+    return foreign if running.issubset(foreign) else []
+
+
+def _are_in_conflict(*votes: Vote) -> bool:
+    """Whether two votes are of different clusters, of which neither yields; see `Survey.accepted`."""
+    if not all(map(_may_have_served, votes)):
+        return False
+    earlier, later = sorted((vote.accepted for vote in votes), key=lambda each: each.volatile.forks[0])
+    return (
+        earlier.volatile.forks[0] != later.volatile.forks[0]
+        and {*earlier.placements, *later.placements} != {Guarantee.VOLATILE}
+        and shared_ring(later.target).failure_domain_count > 1
+    )
+
+
+def _may_have_served(vote: Vote) -> bool:
+    """Whether the vote shows more than an unfinished proposal to found a cluster."""
+    accepted = vote.accepted
+    return accepted.term > 0 and (vote.is_committed or accepted.first_version > accepted.volatile.forks[0])
 
 
 def _running(latest: Configuration, statuses: Mapping[str, Status]) -> set[str]:

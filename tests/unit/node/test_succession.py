@@ -16,6 +16,7 @@ from cacheservice.node.cluster.configuration import (
     Step,
     Vote,
 )
+from cacheservice.node.cluster.joining import foreign_nodes
 from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
 from cacheservice.node.shard.namespaces import Guarantee
@@ -104,6 +105,24 @@ def test_a_refusal_names_its_cause_and_the_remedy() -> None:
     outvoted = Layout(replace(first, term=first.term + 1), STRICT).holders("k").refusal
     assert "no majority of the nodes (a, b, c)" in outvoted
     assert "cacheservice forget" in outvoted
+
+
+@pytest.mark.parametrize(
+    ("later", "is_committed", "starting", "foreign"),
+    [
+        pytest.param("cd", True, "ab", "cd", id="the other cluster runs"),
+        pytest.param("cd", True, "abcd", "cd", id="all nodes start"),
+        pytest.param("cd", True, "acd", "", id="its own cluster runs"),
+        pytest.param("cd", False, "abcd", "", id="unfinished founding"),
+        pytest.param("c", True, "ab", "", id="a single machine yields"),
+    ],
+)
+def test_which_clusters_keep_a_node_out(later: str, is_committed: bool, starting: str, foreign: str) -> None:
+    nodes = Nodes("ab")
+    other = nodes.elect(later)
+    nodes.update(later, vote=Vote(other.term, other, is_committed))
+    nodes.update(starting, place=None)
+    assert foreign_nodes("a", nodes.statuses) == list(foreign)
 
 
 def test_no_cluster_is_founded_beside_a_silent_node() -> None:

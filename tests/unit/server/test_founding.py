@@ -172,3 +172,18 @@ async def test_copied_files_replace_journaled_entries_but_a_later_cluster_does_n
     ]
     assert [each.key for each in node.reconciliation.apply(offers, adds=True)] == ["copied", "added"]
     assert "discarding 2 writes" in caplog.text
+
+
+@pytest.mark.slow
+async def test_a_folder_is_kept_out_of_a_cluster_that_was_founded_without_it(
+    tmp_path: Path, durable: dict[str, Any]
+) -> None:
+    async with LocalCluster(**durable) as earlier, Client(earlier.addresses) as client:
+        await client.set("k", b"earlier")
+    async with LocalCluster(0, data_dir=tmp_path / "unmounted", journal="write") as later:
+        async with Client([await later.add("n2"), await later.add("n3")]) as client:
+            await client.set("k", b"later")
+        with pytest.raises(UnusableFiles, match="founded separately"):
+            await later.add("n1", **durable)
+    async with LocalCluster(**durable) as earlier, Client(earlier.addresses) as client:
+        assert await client.get("k") == b"earlier"
