@@ -26,7 +26,7 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     statuses = await node.agreement.statuses(members)
     if foreign := foreign_nodes(node.node_id, statuses):
         raise UnusableFiles(
-            f"cannot start, because the cluster of {format_list(foreign)} was founded separately from that "
+            f"cannot start, because the cluster of {', '.join(foreign)} was founded separately from that "
             f"of this node's folder in {settings.data_dir}, as when all nodes start without their volumes. "
             "Joining would discard journaled or strict entries. To keep this folder's cluster, stop those "
             "nodes and start them with their volumes of it. To keep theirs, move this folder out of data_dir "

@@ -658,7 +658,13 @@ def _long_awaited(configuration: Configuration) -> list[str]:
 
 
 def _log_change(before: Configuration, after: Configuration) -> None:
-    if (awaited := _long_awaited(after)) and awaited != _long_awaited(before):
+    awaited, were_awaited = _long_awaited(after), _long_awaited(before)
+    if restarted := after.members.intersection(awaited) - before.members.intersection(were_awaited):
+        _log.warning(
+            "these nodes run without data that they had earlier: %s. Check which volumes they have mounted",
+            ", ".join(sorted(restarted)),
+        )
+    if awaited and awaited != were_awaited:
         _log.warning(
             "refusing some journaled or strict keys until these nodes are back with their data: %s. "
             "If the data is lost for good, run `cacheservice forget %s`",

@@ -26,7 +26,7 @@ FINAL = 1 << 60
 MAX_FORKS = 64
 """Maximum length of `Placement.forks`."""
 MAX_HOLDERS = 4_096
-"""Maximum size of `Placement.holders`. A placement that would exceed it has no quorum."""
+"""Maximum size of `Placement.holders`. Beyond it, keys are refused: no disk may go unrecorded."""
 
 Voters: TypeAlias = frozenset[tuple[str, int]]
 """The nodes among which a majority is counted, each as (node id, `Seat.disk`)."""
@@ -84,9 +84,11 @@ class Placement:
     rivals: Voters = frozenset()
     """Absent voters that may be serving separately. If one is lost, nobody can list the keys it wrote."""
     holders: Voters = frozenset()
-    """The disks of all members since the last completed handoff, unless forgotten. Empty if volatile.
+    """Each (node id, disk) that has been a member since the last completed handoff, and is not forgotten.
 
-    Any of them may have stored a write as a fallback or a new owner, so a merge waits for them all.
+    If a key's up-to-date disks are lost, it gets the highest version on the others. Any member may have
+    stored it as a fallback or a new owner, so that merge waits for all these disks, not just the key's
+    owners. A node appears once for each folder that it has run with. Empty for volatile entries.
     """
 
     @property
@@ -126,11 +128,18 @@ class Placement:
             in_sync = self.in_sync(owners)
             if absent.issuperset(in_sync):
                 awaited.update(in_sync or absent.intersection(owners))
-        return awaited | self.absent_holders(seats) if self.has_lost_keys() else awaited
+        if self.has_lost_keys():
+            awaited |= self.absent_holders(seats)
+        return awaited
 
     def absent_holders(self, seats: Mapping[str, Seat]) -> set[str]:
         """Returns the nodes in `holders` that are not members, or have another disk now."""
         return {node_id for node_id, _ in self.holders - _member_disks(seats)}
+
+    def absent_voters(self, seats: Mapping[str, Seat]) -> set[str]:
+        """Returns the nodes in `voters` that are not members, or have another disk now."""
+        present = _member_disks(seats)
+        return {node_id for voters in self.voters for node_id, _ in voters - present}
 
     def has_lost_keys(self) -> bool:
         """Whether all up-to-date copies of some keys are gone."""
@@ -248,11 +257,10 @@ class Configuration:
 
     def awaited(self) -> list[str]:
         """Returns the nodes for whose entries or votes durable or strict keys are refused."""
-        present = _member_disks(self.seats)
         awaited: set[str] = set()
         for guarantee, placed in self.placements.items():
             if not self.has_quorum(guarantee):
-                awaited.update(node_id for voters in placed.voters for node_id, _ in voters - present)
+                awaited.update(placed.absent_voters(self.seats))
             elif guarantee is not Guarantee.VOLATILE:
                 awaited.update(placed.awaited(self.seats))
         return sorted(awaited)

@@ -104,7 +104,10 @@ class Layout:
         holders.last_in_sync = in_sync = placement.in_sync(placed)
         if placement.term != self._configuration.term:
             voters = ", ".join(sorted([voter[0] for voter in placement.voters[-1]]))
-            holders.refusal = f"no majority of the nodes ({voters}) is up with its data{_REMEDY}"
+            holders.refusal = f"no majority of the nodes ({voters}) is up with its data"
+            if away := self._describe(sorted(placement.absent_voters(seats))):
+                holders.refusal += f" (missing: {away})"
+            holders.refusal += _REMEDY
             return holders
         present = [each for each in placed if placement.is_present(each, seats)]
         holders.in_sync = [each for each in in_sync if each in present]
@@ -118,7 +121,7 @@ class Layout:
         elif holders.in_sync:
             holders.primary = holders.in_sync[0]
         elif in_sync or not holders.targets:
-            away = ", ".join(in_sync or wanted)
+            away = self._describe(in_sync or wanted)
             holders.refusal = (
                 f"no node that holds it could be reached ({away}){_RETRY if is_volatile else _REMEDY}"
             )
@@ -127,13 +130,17 @@ class Layout:
         else:
             holders.is_merging = True
             holders.refusal = "a disk was lost, and the remaining copies are being merged; retry shortly"
-            if away := ", ".join(sorted(placement.absent_holders(seats))):
+            if away := self._describe(sorted(placement.absent_holders(seats))):
                 holders.refusal = (
                     f"a disk was lost, and nodes that may have a copy are away ({away}){_REMEDY}"
                 )
         everyone = dict.fromkeys(holders.owners + list(reachable))
         holders.replicas = [each for each in everyone if each != holders.primary]
         return holders
+
+    def _describe(self, absent: Iterable[str]) -> str:
+        """Lists absent nodes for an error. One that is a member runs with another folder than it had."""
+        return ", ".join([f"{each}'s earlier data" if each in self._members else each for each in absent])
 
 
 # Short, because a batch repeats its error for every key.

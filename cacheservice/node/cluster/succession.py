@@ -11,6 +11,8 @@
    that may have served separately (`_find_rivals`) are lost, or return without a list of their writes.
    A voter whose disk is lost unheard may have written, unless a running node can rule that out.
    Nodes that may have lost their votes do not write (joining.py, `_may_be_voted_out`).
+6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
+   another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """

@@ -107,6 +107,13 @@ def test_a_refusal_names_its_cause_and_the_remedy() -> None:
     assert "cacheservice forget" in outvoted
 
 
+def test_a_refusal_tells_a_missing_node_from_a_missing_folder() -> None:
+    nodes = Nodes("abc")
+    nodes.update("b", process=1, disk=2, vote=Vote())
+    refusal = Layout(nodes.elect("ab", stopped="c"), STRICT).holders("k").refusal
+    assert "(missing: b's earlier data, c)" in refusal
+
+
 @pytest.mark.parametrize(
     ("later", "is_committed", "starting", "foreign"),
     [
