@@ -1,6 +1,7 @@
 # Number of pods. With null, the StatefulSet starts with one pod, and `kubectl scale` or an autoscaler sets the number;
 # no upgrade or rollback changes it. Give a number only if you scale through this value alone: Helm 4 refuses to
 # overwrite a number that something else has set (docs/operations/kubernetes.md).
+# With volumes and journal=write or strict namespaces, a new release needs 3 or more, or settings.initial_pods.
 replicas: null
 
 # Memory for the entries of one pod, such as 512Mi or 4GiB. The container's memory limit and the handoff timeouts are

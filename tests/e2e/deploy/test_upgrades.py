@@ -104,6 +104,16 @@ def a_number_in_the_values_counts_only_when_it_changes(here: Installation) -> No
     assert here.state() == ((4, "lfu") if "outside Helm" in done.stderr else (5, "lru")), done.stderr
 
 
+def an_installation_that_would_never_be_ready_is_refused(here: Installation) -> None:
+    journal = f"{VOLUMES},settings.namespaces.cart.journal=write"
+    for values in (journal, f"{VOLUMES},settings.consistency=strict,replicas=2"):
+        assert "--set replicas=3" in here.refused(*here.upgrade(values))
+    here.run(*here.upgrade(f"{journal},settings.initial_pods={{0,1,2}}"), "--dry-run=server")
+    here.run(*here.upgrade(f"{journal},replicas=3"))
+    here.run(*here.upgrade(f"{journal},replicas=1"))
+    assert here.state() == (1, "lru")
+
+
 def orphaned_pods_are_kept(here: Installation) -> None:
     here.run(*here.upgrade())
     here.scale(3)
@@ -152,6 +162,8 @@ def test_operators_scale_upgrade_roll_back_and_add_volumes(tool: Tool, tmp_path:
         (upgrades_and_rollbacks_keep_a_scaled_set, helm_4),
         (a_number_in_the_values_counts_only_when_it_changes, helm_3),
         (a_number_in_the_values_counts_only_when_it_changes, helm_4),
+        (an_installation_that_would_never_be_ready_is_refused, helm_3),
+        (an_installation_that_would_never_be_ready_is_refused, helm_4),
         (orphaned_pods_are_kept, helm_4),
     ]
     with control_plane(tmp_path) as plane, ThreadPoolExecutor(len(scenarios)) as pool:

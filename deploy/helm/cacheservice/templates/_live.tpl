@@ -61,6 +61,23 @@ The number of replicas that keeps all pods which `kubectl delete --cascade=orpha
 {{- if $count }}{{ $count }}{{ end -}}
 {{- end -}}
 
+{{/*
+Fails if a new release with fewer than three pods would wait for three. Starting them by default would put
+spec.replicas into the first revision, and a rollback would then undo `kubectl scale`.
+*/}}
+{{- define "cacheservice.checkSmallInstall" -}}
+{{- $settings := .Values.settings -}}
+{{- $waits := false -}}
+{{- range append (values ($settings.namespaces | default dict)) $settings -}}
+  {{- $waits = or $waits (eq (toString .journal) "write") (eq (toString .consistency) "strict") -}}
+{{- end -}}
+{{- /* Without a cluster, upgrades look like installations. With one, even an empty list has fields. */ -}}
+{{- $isNew := and .Release.IsInstall (lookup "v1" "Pod" .Release.Namespace "") -}}
+{{- if and $isNew $waits .Values.persistence.enabled (not $settings.initial_pods) -}}
+  {{- fail "replicas: a new cluster with journal=write or strict namespaces becomes ready only with three pods. Add --set replicas=3. To scale with kubectl or an autoscaler instead, add --set 'settings.initial_pods={0,1,2}' and omit --wait. For a cluster that will only ever have one pod, add --set 'settings.initial_pods={0}'" -}}
+{{- end -}}
+{{- end -}}
+
 {{/* Fails if the values change the volume claims of an existing StatefulSet, which are immutable. */}}
 {{- define "cacheservice.checkVolumes" -}}
 {{- $name := include "cacheservice.fullname" . -}}

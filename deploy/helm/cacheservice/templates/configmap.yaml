@@ -7,6 +7,7 @@ metadata:
 data:
   {{- include "cacheservice.environment" . | trim | nindent 2 }}
   {{- if and .Values.persistence.enabled .Values.replicas (not (.Values.settings).initial_pods) }}
-  # Not part of the pods' checksum, so that scaling replaces none.
-  CACHESERVICE_INITIAL_PODS: {{ until (int .Values.replicas) | join "," | quote }}
+  # Not part of the pods' checksum, so that scaling replaces none. At least three, because pods that
+  # were scaled away may have the only journaled entries on their volumes.
+  CACHESERVICE_INITIAL_PODS: {{ until (max 3 .Values.replicas | int) | join "," | quote }}
   {{- end }}

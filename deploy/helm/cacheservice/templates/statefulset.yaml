@@ -1,6 +1,7 @@
 {{- include "cacheservice.checkValues" . -}}
 {{- include "cacheservice.checkVolumes" . -}}
 {{- $replicas := include "cacheservice.replicas" . -}}
+{{- if has $replicas (list "" "1" "2") }}{{ include "cacheservice.checkSmallInstall" . }}{{ end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
