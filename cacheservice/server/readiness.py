@@ -80,13 +80,14 @@ class Readiness:
         self._health.set({READINESS: False, **dict.fromkeys(self._serving, False)})
 
     async def _until_checks_pass(self) -> None:
-        while reason := self._reason():
+        while self._reason():
             self._changed.clear()
             try:
                 async with asyncio.timeout(_LOG_SECONDS):
                     await self._changed.wait()
             except TimeoutError:
-                _log.info("not ready yet: %s", reason)
+                if reason := self._reason():
+                    _log.info("not ready yet: %s", reason)
 
     def _reason(self) -> str:
         return next(filter(None, (check() for check in self._checks)), "")

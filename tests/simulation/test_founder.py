@@ -101,13 +101,16 @@ def test_pods_with_empty_disks_do_not_begin_a_journaled_key_anew(starters: str) 
     simulate(3, story, MIXED, has_disks=True)
 
 
-def test_without_the_founder_a_restarted_majority_writes_only_journaled_keys() -> None:
+def test_without_the_founder_a_restarted_majority_writes_only_journaled_keys(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def story(world: World) -> None:
         await stop_all(world, pause=0)
         world.start("n2")
         world.start("n3")
         assert await is_written(world, "n2", JOURNALED)
         assert not await is_written(world, "n2", "key")
+        assert "until n1 and all seeds respond" in caplog.text
         world.start("n1")
         assert await is_written(world, "n2", "key")
 

@@ -319,7 +319,7 @@ class Agreement:
             self.has_journal_gap = False  # The configuration has recorded it.
         ownership.lease_until = 0
         self._renew_lease(_INFINITE_MS if len(configuration.members) == 1 else self._promised_at)
-        _log_change(before, configuration)
+        _log_change(before, configuration, self.initial_pods)
         self._replication.term_began(before, is_unbroken=is_unbroken)
         if joined:
             ownership.served_under = configuration
@@ -657,7 +657,7 @@ def _long_awaited(configuration: Configuration) -> list[str]:
     return [node_id for node_id in configuration.awaited() if node_id not in excluded]
 
 
-def _log_change(before: Configuration, after: Configuration) -> None:
+def _log_change(before: Configuration, after: Configuration, initial_pods: tuple[str, ...]) -> None:
     awaited, were_awaited = _long_awaited(after), _long_awaited(before)
     if restarted := after.members.intersection(awaited) - before.members.intersection(were_awaited):
         _log.warning(
@@ -673,8 +673,9 @@ def _log_change(before: Configuration, after: Configuration) -> None:
         )
     if after.missing_evidence and not before.missing_evidence:
         _log.warning(
-            "only journaled and strict keys can be written until all seeds respond. If a node is gone "
-            "for good, run `cacheservice forget` with its id, and remove it from seeds"
+            "only journaled and strict keys can be written until %s respond. If a node is gone "
+            "for good, run `cacheservice forget` with its id, and remove it from seeds",
+            " and ".join([*(each for each in initial_pods[:1] if each not in after.members), "all seeds"]),
         )
     if not after.volatile.disks and (not before.term or before.volatile.disks):
         _log.warning(

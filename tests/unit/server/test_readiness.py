@@ -143,6 +143,16 @@ async def test_a_node_is_ready_after_its_time_whatever_is_in_the_way(
     assert "although n1 may have entries for this node" in caplog.text
 
 
+async def test_the_log_has_the_current_reason(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.server.readiness._LOG_SECONDS", 0)
+    caplog.set_level("INFO")
+    reasons = iter(["outdated", "current"])
+    await Readiness(Health(), (), [lambda: next(reasons, "")]).until_ready(20)
+    assert caplog.messages == ["not ready yet: current"]
+
+
 async def test_all_obstacles_must_go() -> None:
     obstacles = ["one", "other"]
     readiness = Readiness(Health(), (), [lambda: obstacles[0], lambda: obstacles[1]])
