@@ -130,7 +130,7 @@ class Story:
         await lasting
 
     async def full_disks(self) -> None:
-        """One full disk must not stop the service. Then disks fill and recover, and nodes crash."""
+        """One full disk must not stop the service, even after other disks and nodes have failed."""
         world, random, names = self.world, self._random, sorted(self.world.nodes)
         world.disks.full.add(random.choice(names))
         await asyncio.sleep(random.choice((3, 3, 17)))
@@ -145,6 +145,9 @@ class Story:
                 world.start(node_id)
                 await self._pause(0.5)
             await asyncio.sleep(random.uniform(0, 2))
+        world.disks.full = {random.choice(names)}
+        await asyncio.sleep(10)
+        await self._require_service(list(world.nodes.values()))
         world.disks.full.clear()
         self._nemesis.excused.append((now(), now()))
 
@@ -239,6 +242,7 @@ KINDS = {
     "majority": Kind(Story.lasting_fault, is_strict=True),
     "disks": Kind(Story.full_disks, journal=JournalMode.WRITE),
     "strict-disks": Kind(Story.full_disks, is_strict=True, journal=JournalMode.WRITE),
+    "disks-transactions": Kind(Story.full_disks, journal=JournalMode.WRITE, workload=TransactionWorkload),
     "transactions": Kind(Story.ring, workload=TransactionWorkload),
     "strict-transactions": Kind(Story.overlap, is_strict=True, workload=TransactionWorkload),
 }

@@ -145,6 +145,44 @@ def test_the_majority_goes_on_without_a_full_disk(namespaces: Namespaces, second
     simulate(3, story, namespaces)
 
 
+@pytest.mark.parametrize("namespaces", [JOURNALED, STRICT_CARTS], ids=["journaled", "strict"])
+@pytest.mark.parametrize("restarted", [("n1", "n3"), ("n1", "n2", "n3")], ids=["others", "all"])
+@pytest.mark.parametrize("position", [0, 1])
+def test_the_majority_takes_over_from_a_last_holder_whose_disk_fills(
+    namespaces: Namespaces, restarted: tuple[str, ...], position: int
+) -> None:
+    async def story(world: World) -> None:
+        await writable(world)
+        await invalidate_tag(world, "t")
+        await writable(world)
+        kept = [f"cart:kept{number}" for number in range(10)]
+        for key in kept:
+            await call(world, "n1", Set(key, b"kept"))
+        for node_id in restarted:
+            world.crash(node_id)
+        for node_id in restarted:
+            world.start(node_id)
+        ownership = world.nodes["n1"].node.ownership
+        while len(ownership.configuration.members) < 3 or not ownership.joined:
+            await asyncio.sleep(0.001)
+        ranks = ownership.configuration.placements[max(namespaces.guarantees)].ranks
+        world.disks.full.add(sorted(ranks, key=ranks.__getitem__)[position])
+        await writable(world)
+        with suppress(NotOnDisk):
+            await invalidate_tag(world, "t")
+        await asyncio.sleep(5)
+        assert await writable(world) == MIXED_KEYS
+        await asyncio.sleep(15)
+        term = ownership.term
+        await asyncio.sleep(10)
+        assert ownership.term == term
+        await call(world, "n1", Delete(kept[0]))
+        await restart(world, "n1", "n2", "n3")
+        assert [key for key in kept if (await call(world, "n1", Get(key))).value] == kept[1:]
+
+    simulate(3, story, namespaces)
+
+
 def test_volatile_keys_are_served_while_one_disk_after_the_other_fills() -> None:
     async def story(world: World) -> None:
         for node_id in world.nodes:

@@ -110,11 +110,19 @@ class Layout:
             holders.refusal += _REMEDY
             return holders
         present = [each for each in placed if placement.is_present(each, seats)]
+        is_volatile = self._guarantee is Guarantee.VOLATILE
+        if not is_volatile:
+            # A node that leaves will not catch up, so writes do not wait for its disk, which may be failing.
+            ranks, staying = (
+                placement.ranks_after_hints,
+                [each.node_id for each in self._configuration.target],
+            )
+            best = min([ranks[each] for each in placed])
+            present = [each for each in present if each in staying or ranks[each] == best]
         holders.in_sync = [each for each in in_sync if each in present]
         holders.targets = [each for each in wanted if each in self._members]
         holders.owners = list(dict.fromkeys(present + holders.targets))
         holders.needs_hint = any(each in seats and each not in self._members for each in placed + wanted)
-        is_volatile = self._guarantee is Guarantee.VOLATILE
         if is_volatile and (unheard := ", ".join(self._configuration.unheard())):
             holders.in_sync = []
             holders.refusal = f"nodes that may have changed it have not restarted yet ({unheard}){_RETRY}"

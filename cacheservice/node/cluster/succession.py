@@ -2,7 +2,7 @@
 
 1. The members are nodes that can all reach each other. They need a majority of the previous voters, or must
    not be outnumbered by voters that may still be running (`_quorum_of`). A majority leaves out the nodes
-   whose disks fail (`without_failing_disks`).
+   whose disks fail (`without_failing_disks`), if necessary after a handoff of their keys.
 2. An owner that is not a member falls behind the members of its rank, because it misses their writes.
 3. Once all nodes are back and all hints are delivered, the earlier ranks apply again.
 4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
@@ -20,7 +20,7 @@ Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum
 
@@ -116,6 +116,11 @@ class Survey:
         own = status.vote.accepted
         return own.volatile.diverged_at(latest.volatile) > 0 or own.first_version > latest.first_version
 
+    def failing_minority(self, nodes: Collection[str]) -> set[str]:
+        """Returns the nodes whose disks fail, if they are fewer than half and any keys need a disk."""
+        failing = {each for each in nodes if self.statuses[each].progress.has_failing_disk}
+        return failing if 0 < 2 * len(failing) < len(nodes) and len(self.latest().placements) > 1 else set()
+
     def ended(self) -> set[str]:
         """Returns the voters whose lifeline to one of the nodes has ended."""
         placements = sorted(self.latest().placements.values(), key=lambda placed: placed.term)
@@ -153,22 +158,20 @@ def choose_participants(survey: Survey, proposer: str = "") -> frozenset[str]:
 
 
 def without_failing_disks(survey: Survey, nodes: frozenset[str], term: int) -> frozenset[str]:
-    """Leaves out the nodes whose disks fail, if the others can then serve the strongest guarantee in use.
+    """Leaves out the nodes whose disks fail, if the others are a majority and have all their keys.
 
     A write needs the disks of all holders. But a term that admits a process or ends a partition takes all
     nodes, because it must learn of their writes.
     """
-    failing = {each for each in nodes if survey.statuses[each].progress.has_failing_disk}
-    if not 0 < 2 * len(failing) < len(nodes) or any(survey.statuses[each].is_new for each in nodes):
+    failing = survey.failing_minority(nodes)
+    if not failing or any(survey.statuses[each].is_new for each in nodes):
         return nodes
     draft = successor(survey, nodes - failing, term)
     if draft is None or draft.missing_evidence != survey.latest().missing_evidence:
         return nodes
-    strongest = max(draft.placements)
     can_serve = (
-        strongest is not Guarantee.VOLATILE
-        and all(placed.majority_term == term for placed in draft.placements.values())
-        and failing.isdisjoint(draft.placements[strongest].awaited(draft.seats))
+        all(placed.majority_term == term for placed in draft.placements.values())
+        and all(failing.isdisjoint(placed.awaited(draft.seats)) for placed in draft.placements.values())
         and not any(_may_have_own_writes(each, survey.statuses[each], draft) for each in failing)
     )
     return nodes - failing if can_serve else nodes
@@ -207,10 +210,11 @@ class _Standing(IntEnum):
     UNBROKEN = 0
     REJOINED = 1
     RESTARTED = 2
-    ABSENT = 3
-    INCOMPLETE = 4
+    FAILING = 3
+    ABSENT = 4
+    INCOMPLETE = 5
     """Restarted with files that lack volatile entries, which an absent node may have."""
-    LOST = 5
+    LOST = 6
 
 
 class _Succession:
@@ -237,6 +241,8 @@ class _Succession:
         ]
         self._lacks_witness = not self._running and not (trusts and all(trusts))
         """Whether all participants have been down, so that any other voter may have served without them."""
+        self._failing = survey.failing_minority([each for each in participants if self._present[each].place])
+        """Participants whose disks fail. They leave the ring, and are left out once their keys have moved."""
         self._rivals: Voters = self._find_rivals() if last.term else frozenset()
 
     def configuration(self) -> Configuration | None:
@@ -527,6 +533,7 @@ class _Succession:
         """Returns the places that the participants ask for. Excluded nodes keep theirs."""
         excluded = seats.keys() - self._present.keys()
         places = [status.place for status in self._present.values() if status.place is not None]
+        places = [place for place in places if place.node_id not in self._failing]
         return tuple(sorted(places + [place for place in self._last.target if place.node_id in excluded]))
 
     def _has_entries(self, guarantee: Guarantee, node_id: str, disk: int, seats: Mapping[str, Seat]) -> bool:
@@ -577,6 +584,8 @@ class _Succession:
                 return rank, _Standing.LOST
             if not placed.is_present(node_id, seats):
                 return rank, _Standing.ABSENT
+            if guarantee is not Guarantee.VOLATILE and node_id in self._failing:
+                return rank, _Standing.FAILING, seats[node_id].disk
             if guarantee is Guarantee.VOLATILE and node_id not in self._running:
                 status = self._present[node_id]
                 kind = _Standing.INCOMPLETE if status.restored == INCOMPLETE else _Standing.RESTARTED

@@ -138,7 +138,9 @@ class FenceSender:
             if node_id in self._peers.unreachable:
                 return
             applied = await self._request(node_id, batch, timeout_ms)
-            if applied is None or applied.disk_error:
+            # A failing disk must not keep its node from leaving. After a restart, it gets the whole table.
+            stays = any(place.node_id == node_id for place in self._ownership.configuration.target)
+            if applied is None or (applied.disk_error and stays):
                 return
             backlog.delivered(batch)
 

@@ -23,7 +23,7 @@ import pytest
 from cacheservice.node.cluster.agreement import PROPOSER_BITS
 from cacheservice.node.cluster.configuration import Configuration, Progress, Status, Vote
 from cacheservice.node.cluster.ownership import Holders, Layout
-from cacheservice.node.cluster.succession import Survey, choose_participants, successor
+from cacheservice.node.cluster.succession import Survey, choose_participants, successor, without_failing_disks
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.ring import RingMember
 from tests.effort import SOAK
@@ -172,6 +172,12 @@ class History:
         if self.running[name].is_vote_saved:
             self.disks[name].vote = vote
 
+    def status(self, name: str) -> Status:
+        """A node's journal fails with its first write after an unsaved vote."""
+        status = self.running[name]
+        is_failing = not status.is_vote_saved and self.chance(0.7)
+        return replace(status, progress=status.progress._replace(has_failing_disk=is_failing))
+
     def survey(self, reached: list[str], *, is_calm: bool) -> Survey:
         """The operator forgets only wiped disks, and only if absent nodes know no later term."""
         absent = frozenset(self.names).difference(reached)
@@ -185,7 +191,7 @@ class History:
             name for name in absent if self.disks[name].vote.promised or name in self.running
         }
         return Survey(
-            {name: replace(self.running[name], unreachable=absent) for name in reached},
+            {name: replace(self.status(name), unreachable=absent) for name in reached},
             dead=absent if self.chance(0.4) else frozenset(),
             forgotten=frozenset(wiped if may_forget and (is_calm or self.chance(self.forget_rate)) else ()),
             stopped=absent.difference(self.running),
@@ -199,6 +205,7 @@ class History:
             return False  # joining.py keeps empty nodes from founding a second cluster.
         number = (max(status.vote.promised for status in survey.statuses.values()) >> PROPOSER_BITS) + 1
         term = number << PROPOSER_BITS | self.random.getrandbits(PROPOSER_BITS)
+        participants = sorted(without_failing_disks(survey, frozenset(participants), term))
         proposal = successor(survey, frozenset(participants), term)
         if proposal is None:
             return False
