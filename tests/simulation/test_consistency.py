@@ -147,6 +147,12 @@ class Story:
             await asyncio.sleep(random.uniform(0, 2))
         world.disks.full = {random.choice(names)}
         await asyncio.sleep(10)
+        async with asyncio.timeout(RECOVERY_SECONDS):  # A last holder drains, which may be throttled.
+            while world.handoff_bytes_per_second < 1 << 20 and any(
+                (each := host.node.ownership.configuration).is_moving and each.is_whole
+                for host in world.nodes.values()
+            ):
+                await asyncio.sleep(0.5)
         await self._require_service(list(world.nodes.values()))
         world.disks.full.clear()
         self._nemesis.excused.append((now(), now()))
