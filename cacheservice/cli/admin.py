@@ -320,6 +320,11 @@ def forget(
             if awaited
             else "no keys are waiting for missing nodes"
         )
+        if not set(awaited).isdisjoint(nodes) and (others := [each for each in awaited if each not in nodes]):
+            print(
+                f"{', '.join(others)} may have the latest writes: start these nodes with their data and "
+                "repeat the command, or forget all in one command"
+            )
     if awaited:
         raise typer.Exit(1)
 

@@ -371,6 +371,8 @@ class _Succession:
 
     def _quorum_of(self, guarantee: Guarantee, placed: Placement, voters: Voters) -> _Quorum:
         counted = self._counted(guarantee, voters)
+        if guarantee is not Guarantee.VOLATILE and len(self._attending(counted)) < len(counted):
+            counted = voters  # An absent voter may have had a quorum with the forgotten ones, and its writes.
         # A single voter that forgot having admitted other nodes would restart without them.
         needs_disk = guarantee is not Guarantee.VOLATILE and max(len(counted), len(self._present)) > 1
         votes = sum(self._present[each].is_vote_saved or not needs_disk for each in self._attending(counted))

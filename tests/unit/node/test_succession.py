@@ -107,6 +107,14 @@ def test_a_refusal_names_its_cause_and_the_remedy() -> None:
     assert "cacheservice forget" in outvoted
 
 
+def test_forgetting_part_of_a_majority_does_not_outvote_the_rest_of_it() -> None:
+    nodes = Nodes("abcde")
+    nodes.elect("abc", dead="de")
+    assert served(nodes.draft("de", stopped="abc", forgotten="ab")) == {VOLATILE}
+    assert served(nodes.draft("de", forgotten="abc")) == set(Guarantee)
+    assert served(nodes.draft("cde", forgotten="ab")) == set(Guarantee)
+
+
 def test_a_refusal_tells_a_missing_node_from_a_missing_folder() -> None:
     nodes = Nodes("abc")
     nodes.update("b", process=1, disk=2, vote=Vote())

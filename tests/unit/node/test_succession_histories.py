@@ -179,14 +179,19 @@ class History:
         return replace(status, progress=status.progress._replace(has_failing_disk=is_failing))
 
     def survey(self, reached: list[str], *, is_calm: bool) -> Survey:
-        """The operator forgets only wiped disks, and only if absent nodes know no later term."""
+        """The operator forgets only wiped disks, and only if absent non-voters know no later term."""
         absent = frozenset(self.names).difference(reached)
         votes = (self.running[name].vote for name in reached)
         known = max(
             (vote.accepted for vote in votes if vote.is_committed), key=attrgetter("term"), default=None
         )
         latest = known.term if known and known.has_all_quorums else 0
-        may_forget = all(self.running.get(name, self.disks[name]).vote.promised <= latest for name in absent)
+        placements = known.placements.values() if known else ()
+        may_forget = all(
+            self.running.get(name, self.disks[name]).vote.promised <= latest
+            or (known and all((name, self.disks[name].id) in each.voters[-1] for each in placements))
+            for name in absent
+        )
         wiped = self.wiped - {
             name for name in absent if self.disks[name].vote.promised or name in self.running
         }
