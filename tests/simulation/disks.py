@@ -83,6 +83,10 @@ class Disks:
         """Nodes whose disk takes nothing more."""
         self.hung: set[str] = set()
         """Nodes whose journal syncs do not return."""
+        self.broken: dict[str, float] = {}
+        """Nodes that cannot save their votes, with the seconds after which an attempt fails."""
+        self.vote_seconds = 0.0
+        """Additional time that every node takes to save a vote."""
         self.late: dict[str, BackgroundRestore] = {}
         """Of the last process of each node, if it serves before it has read everything."""
         self.snapshots: dict[str, SavedSnapshot] = {}
@@ -118,11 +122,14 @@ class Disks:
 
     def vote_storage(self, node_id: str, namespaces: Namespaces) -> VoteStorage | None:
         async def save(vote: Vote) -> bool:
+            if node_id in self.broken:
+                await asyncio.sleep(self.broken[node_id])
+                return False
             if node_id in self.votes:
                 self.votes[node_id] = replace(self.votes[node_id], vote=vote)
             if node_id not in self._stops or not self._stops[node_id].observe(vote.accepted):
                 self._final.discard(node_id)
-            await asyncio.sleep(self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
+            await asyncio.sleep(self.vote_seconds + self._rng.uniform(0, SLOWEST_SYNC_SECONDS))
             return True
 
         if not (self.are_there or namespaces.strictest_journal()):

@@ -183,6 +183,38 @@ def test_the_majority_takes_over_from_a_last_holder_whose_disk_fills(
     simulate(3, story, namespaces)
 
 
+@pytest.mark.parametrize("namespaces", [JOURNALED, STRICT_CARTS], ids=["journaled", "strict"])
+@pytest.mark.parametrize("fails_after", [0, 3_600], ids=["errors", "hangs"])
+@pytest.mark.parametrize("is_orderly", [False, True])
+def test_a_node_restarts_while_another_cannot_save_its_vote(
+    namespaces: Namespaces, fails_after: float, is_orderly: bool
+) -> None:
+    async def story(world: World) -> None:
+        world.disks.full.add("n2")
+        world.disks.broken["n2"] = fails_after
+        await asyncio.sleep(20)
+        if is_orderly:
+            await world.drain(world.nodes["n1"])
+        else:
+            world.crash("n1")
+        await asyncio.sleep(20)
+        world.start("n1")
+        await asyncio.sleep(10)
+        assert await writable(world) == MIXED_KEYS
+
+    simulate(3, story, namespaces)
+
+
+def test_proposers_do_not_interrupt_each_other_on_slow_disks() -> None:
+    async def story(world: World) -> None:
+        world.disks.vote_seconds = 0.9
+        await world.stand_still(world.nodes["n1"], 2)
+        await world.until_whole(15)
+        assert await writable(world) == MIXED_KEYS
+
+    simulate(3, story, STRICT_CARTS)
+
+
 def test_volatile_keys_are_served_while_one_disk_after_the_other_fills() -> None:
     async def story(world: World) -> None:
         for node_id in world.nodes:

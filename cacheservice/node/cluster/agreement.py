@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count
-from typing import Protocol
+from typing import Any, Protocol
 
 from xxhash import xxh3_64_intdigest
 
@@ -132,6 +132,7 @@ class Agreement:
         self._timeout_ms = timeout_ms
         self._vote = Vote() if storage is None else storage.vote
         self._is_vote_saved = True
+        self._late_save: asyncio.Future[bool] | None = None
         self._promised_at = -_INFINITE_MS
         self._participants: frozenset[str] = frozenset()
         """The participants of the promised term. Only their writes are still stored."""
@@ -149,7 +150,7 @@ class Agreement:
         self._lifelines: dict[tuple[str, int], Lifeline] = {}
         self._has_retired = False
         self._pings: dict[str, asyncio.Task[Status | None]] = {}
-        self._tasks: set[asyncio.Task[object]] = set()
+        self._tasks: set[asyncio.Future[Any]] = set()
         self._needs_review = asyncio.Event()
         self._reviewing = asyncio.Lock()
         self._changed = asyncio.Event()
@@ -288,12 +289,19 @@ class Agreement:
         return next((place for place in ring if place.node_id == self._node_id), None)
 
     async def _save(self) -> None:
-        if self._storage is not None:
-            try:
-                async with asyncio.timeout(SAVE_MS / 1_000):
-                    self._is_vote_saved = await self._storage.save(self._vote)
-            except TimeoutError:
-                self._is_vote_saved = False
+        """Saves the vote. No node serves meanwhile, so a disk that is known to hang is not waited for."""
+        if self._storage is None:
+            return
+        saving = asyncio.ensure_future(self._storage.save(self._vote))
+        self._keep(saving)
+        if not self._is_disk_stuck():
+            await asyncio.wait((saving,), timeout=SAVE_MS / 1_000)
+            if not saving.done():
+                self._late_save = saving
+        self._is_vote_saved = saving.done() and saving.result()
+
+    def _is_disk_stuck(self) -> bool:
+        return self._late_save is not None and not self._late_save.done()
 
     def _commit(self, term: int) -> None:
         """Adopts the accepted configuration, if `term`, which is known to be committed, is its term."""
@@ -376,7 +384,7 @@ class Agreement:
             self.reconsider()
         # A placement may lack its quorum only because disks were slow or full. Their recovery is no event.
         if tick % QUORUM_RETRY_TICKS == 0 and not self._ownership.configuration.has_all_quorums:
-            if not self._is_vote_saved:
+            if not (self._is_vote_saved or self._is_disk_stuck()):
                 self._keep(asyncio.create_task(self._save()))
             self._needs_review.set()
 
@@ -410,7 +418,7 @@ class Agreement:
             ):
                 self._needs_review.set()
 
-    def _keep(self, task: asyncio.Task[object]) -> None:
+    def _keep(self, task: asyncio.Future[Any]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -508,11 +516,12 @@ class Agreement:
             ahead = sum(node_id < self._node_id for node_id in self._known_nodes())
             await asyncio.sleep(STAGGER_MS * (1 + ahead) / 1_000)
             self._needs_review.clear()
+            steps = 2 if self._vote.accepted.term == self._vote.promised else 1
             is_others_turn = (
                 self._vote.promised != self._ownership.term
                 and self._vote.promised % (1 << PROPOSER_BITS) != self._own_bits()
                 and self._participants.isdisjoint(self.unreachable)
-                and self._clock.now_ms() < self._promised_at + self._step_timeout_ms()
+                and self._clock.now_ms() < self._promised_at + steps * self._step_timeout_ms()
             )
             if self._takes_part() and not is_others_turn:
                 await self._review()

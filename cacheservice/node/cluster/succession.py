@@ -657,6 +657,10 @@ class _Succession:
     ) -> Placement:
         """Records that the placement has its quorum in the new term, and chooses its next voters."""
         voters, forks, previous = _voters(next_.seats), placed.forks, placed.voters[-1]
+        unsaved = {(each, status.disk) for each, status in self._present.items() if not status.is_vote_saved}
+        if guarantee is not Guarantee.VOLATILE:
+            # A vote that cannot be cast would only raise the majority.
+            voters = voters - (unsaved - previous) or voters
         gone = sorted(
             voter
             for voter in self._counted(guarantee, previous)
@@ -664,12 +668,16 @@ class _Succession:
         )
         if guarantee is Guarantee.STRICT or quorum < _Quorum.MAJORITY:
             # Dead nodes may be behind a partition, so each remains a voter until a new node replaces it.
-            gone = gone[len(next_.seats.keys() - dict(previous).keys()) :]
+            gone = gone[len(dict(voters).keys() - dict(previous).keys()) :]
             # Its replacement may have joined first. Going from an even count to an odd one loses no majority.
             is_surplus = guarantee is Guarantee.STRICT and (len(voters) + len(gone)) % 2 == 0
             voters = voters.union(gone[1:] if is_surplus else gone)
         if guarantee is Guarantee.VOLATILE:
             voters |= placed.rivals
+        elif guarantee is Guarantee.STRICT and 2 * len(self._attending(voters - unsaved)) == len(voters):
+            # A half could not admit a leaving node again, so that keeps its vote. The majority is no larger.
+            leaving = self._attending(previous - voters)
+            voters = voters.union(sorted(voter for voter in previous if voter[0] in leaving)[:1])
         if quorum < _Quorum.MAJORITY and not (placed.is_minority and placed.members <= self._running):
             forks = (forks[0], *(*forks[1:], self._first_version)[1 - MAX_FORKS :])
         return replace(
