@@ -52,8 +52,9 @@ class Listing:
         """Returns the configuration of `term`, or the current one for 0.
 
         Raises NotReady if the term is unknown, or if this node does not hold its lease by `deadline`.
+        An excluded node that reaches all members needs none: they list the entries under their own leases.
         """
-        while not self._ownership.is_serving():
+        while not (self._ownership.is_serving() or self._can_forward()):
             may_serve_soon = self._ownership.joined or not self._ownership.term
             if not (may_serve_soon and await self.wait(deadline)):
                 raise self._ownership.no_lease()
@@ -62,6 +63,10 @@ class Listing:
         if term not in self._ended:
             raise NotReady("the cluster has changed too much since the scan started; start it again")
         return self._ended[term][0]
+
+    def _can_forward(self) -> bool:
+        members = self._ownership.configuration.members
+        return bool(members) and members.isdisjoint((self._node_id, *self._agreement.unreachable))
 
     async def page(
         self, term: int, skipped: Collection[str], prefix: str, start: int, limits: Limits, deadline: int
@@ -72,6 +77,8 @@ class Listing:
         """
         while True:
             first = await self.configuration(term, deadline)
+            if not self._ownership.joined:
+                raise self._ownership.no_lease()
             page, is_complete = await self._read(first, skipped, prefix, start, limits)
             if is_complete or not (self._ownership.configuration.is_lagging and await self.wait(deadline)):
                 ended = self._ended.get(first.term)

@@ -285,6 +285,7 @@ class Node:
     def progress(self) -> Progress:
         replicator, ownership = self.replicator, self.ownership
         is_failing = self.shard.journal is not None and bool(self.shard.journal.failure)
+        is_slow = self.shard.journal is not None and self.shard.journal.is_slow
         has_backlog = (
             replicator.hints
             or self.reconciliation.is_pending
@@ -292,6 +293,7 @@ class Node:
             or not ownership.configuration.members.isdisjoint(self.invalidations.sender.lacking())
             or (replicator.writes_in_flight and not ownership.is_serving())
             # The disk may lack fences from the time in which this node was excluded.
+            or self.invalidations.is_syncing
             or (is_failing and ownership.stale_below and ownership.configuration.is_lagging)
         )
         dropped_hints = replicator.hints.has_gap or self.replica.borrowed.has_gap
@@ -300,7 +302,7 @@ class Node:
             self.handoff.completed,
             dropped_hints,
             self.reconciliation.has_gap,
-            has_failing_disk=is_failing and not self.reconciliation.is_pending,
+            has_failing_disk=(is_failing or is_slow) and not self.reconciliation.is_pending,
         )
 
     async def finish_writes(self, node_ids: Collection[str]) -> None:

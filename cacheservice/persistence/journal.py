@@ -12,6 +12,7 @@ from functools import partial
 from math import ceil
 
 from cacheservice.clock import Clock
+from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.shard.journal import Journal, PendingRecords
 from cacheservice.persistence.blocks import SnapshotTime, blocks_of
 from cacheservice.persistence.files import FAILED, DataFolder, VolumeFull, number_of
@@ -25,6 +26,8 @@ FLUSH_SECONDS = 0.5
 """Interval at which pending records are flushed if no caller waits for them."""
 STUCK_SECONDS = 5.0
 """Time after which a hanging disk write counts as failed."""
+SLOW_STEPS = 8
+"""Lateness at which a disk counts as slow, in halves of FLUSH_SECONDS. Each timely commit takes one off."""
 RETRY_SECONDS = 1.0
 CLOCK_STEP_MS = 1_000
 """Step of the wall clock at which the time is saved, or a restore would take the step for an outage."""
@@ -60,11 +63,12 @@ class JournalFlusher:
         snapshot_bytes: int,
         needs_snapshot: asyncio.Event,
         held_bytes: Callable[[], int],
+        late_ms: int,
     ) -> None:
         """Creates a flusher that sets `needs_snapshot` whenever the journal has grown by `snapshot_bytes`.
 
         `held_bytes` returns the total size of the node's entries; that much disk space is kept free for the
-        next snapshot.
+        next snapshot. A commit is late after `late_ms`, plus a second for each MiB.
         """
         self._journal = journal
         self._folder = folder
@@ -74,6 +78,9 @@ class JournalFlusher:
         self._snapshot_bytes = snapshot_bytes
         self._needs_snapshot = needs_snapshot
         self._held_bytes = held_bytes
+        self._late_ms = late_ms
+        self._lateness = 0
+        """From 0 to SLOW_STEPS. While it is above 0, an idle disk is probed with empty commits."""
         self._writer: JournalWriter | None = None
         self._lock = asyncio.Lock()
         self._flushing = asyncio.Lock()
@@ -150,17 +157,43 @@ class JournalFlusher:
         is_due = 0 < self._retry_at <= asyncio.get_running_loop().time()
         if self._retry_at and not is_due:
             self._drop(records)
-        elif not (records.size or records.needs_time or is_due or self._has_clock_stepped()):
+        elif not (
+            records.size or records.needs_time or is_due or self._lateness or self._has_clock_stepped()
+        ):
             records.settle(self._journal.failure)
         else:
             committing = self._committing = asyncio.create_task(self._commit(records))
-            done = await _finishes(committing, STUCK_SECONDS)
+            done = await self._watch(committing, records.size)
             while not done:
                 self._failed(TimeoutError(f"no response within {STUCK_SECONDS:g} s"))
                 self._drop(records)
-                done = await _finishes(committing, FLUSH_SECONDS)
+                await asyncio.wait((committing,), timeout=FLUSH_SECONDS)
+                done = committing.done()
                 records = PendingRecords() if done else self._journal.take()
             committing.result()
+
+    async def _watch(self, commit: asyncio.Task[None], size: int) -> bool:
+        """Whether the commit ends within STUCK_SECONDS. Waits in steps, so a paused process uses up one."""
+        step_seconds = FLUSH_SECONDS / 2
+        timely_steps = ceil(timeout_for_size_ms(self._late_ms, size) / 1_000 / step_seconds)
+        for step in range(1, ceil(STUCK_SECONDS / step_seconds) + 1):
+            await asyncio.wait((commit,), timeout=step_seconds)
+            if commit.done():
+                if step <= timely_steps:
+                    self._add_lateness(-1)
+                return True
+            if step >= timely_steps:
+                self._add_lateness(1)
+        return False
+
+    def _add_lateness(self, steps: int) -> None:
+        self._lateness = min(max(self._lateness + steps, 0), SLOW_STEPS)
+        if self._lateness == SLOW_STEPS and not self._journal.is_slow:
+            self._journal.is_slow = True
+            _log.warning("the disk is slow: journal commits take over %d ms", self._late_ms)
+        elif not self._lateness and self._journal.is_slow:
+            self._journal.is_slow = False
+            _log.warning("the disk is no longer slow")
 
     async def _commit(self, records: PendingRecords) -> None:
         try:
@@ -208,7 +241,7 @@ class JournalFlusher:
     async def _write(self, writer: JournalWriter, records: PendingRecords) -> None:
         before = writer.size
         needed = self._held_bytes() + records.size
-        now_ms = self._clock.now_ms() if records.size or records.needs_time else 0
+        now_ms = self._clock.now_ms() if records.size or records.needs_time or self._lateness else 0
 
         def append() -> None:
             # A write on this disk is found again only if the disk also knows the write's term.
@@ -253,12 +286,3 @@ class JournalFlusher:
         if records.size:
             self._intent_log.mark_gap()
         records.settle(self._journal.failure)
-
-
-async def _finishes(task: asyncio.Task[None], seconds: float) -> bool:
-    """Whether the task ends in time. Waits in steps, so that a pause of this process uses up only one."""
-    for _ in range(ceil(seconds / FLUSH_SECONDS)):
-        await asyncio.wait((task,), timeout=FLUSH_SECONDS)
-        if task.done():
-            return True
-    return False

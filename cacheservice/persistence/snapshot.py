@@ -223,6 +223,7 @@ class Snapshots:
                 self._max_journal_bytes,
                 self._snapshot_requested,
                 lambda: sum(part.bytes for part in node.shard.store.parts.values()),
+                node.config.replication_timeout_ms // 2,  # A write may wait for two commits.
             )
         self.restorer.journal_outdated(node.shard)
         if self._journal is not None:

@@ -10,6 +10,7 @@ import pytest
 from cacheservice.errors import NotOnDisk
 from cacheservice.node.operations import Delete, Get, Operation, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.test_partitions import MIXED_KEYS, call, invalidate_tag, key_of, simulate
 from tests.simulation.world import World
 
@@ -203,6 +204,27 @@ def test_a_node_restarts_while_another_cannot_save_its_vote(
         assert await writable(world) == MIXED_KEYS
 
     simulate(3, story, namespaces)
+
+
+def test_a_node_with_a_slow_disk_coordinates_but_lags_until_it_has_saved_its_fences() -> None:
+    async def story(world: World) -> None:
+        await writable(world)
+        node = world.nodes["n1"].node
+        assert node.shard.journal is not None
+        node.shard.journal.is_slow = True
+        world.disks.hung.add("n1")
+        await asyncio.sleep(2)
+        assert (await node.listing.configuration(0, node.now_ms())).members == {"n2", "n3"}
+        assert world.nodes["n2"].node.agreement.failing_disks == {"n1"}
+        await node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+        node.shard.journal.is_slow = False
+        await asyncio.sleep(2)
+        assert node.ownership.joined
+        assert not node.progress().is_caught_up
+        world.disks.hung.clear()
+        await world.until_whole(10)
+
+    simulate(3, story, STRICT_CARTS)
 
 
 def test_proposers_do_not_interrupt_each_other_on_slow_disks() -> None:

@@ -112,6 +112,8 @@ class Agreement:
         """The nodes that a starting cluster waits for even if the seeds omit them; see joining.py."""
         self.unreachable = peers.unreachable
         """The nodes that did not respond to the last message, and for each whether its port is closed."""
+        self.failing_disks: set[str] = set()
+        """The nodes whose last status reported a failing or slow disk. Only operators are told."""
         self.has_quorum = True
         """False if the last attempt to change the configuration found too few nodes."""
         self.terms = 0
@@ -370,6 +372,7 @@ class Agreement:
         for node_id in self.unreachable.keys() - known:
             del self.unreachable[node_id]
         self._misconfigured &= known
+        self.failing_disks &= known
         for voter in self._lifelines.keys() - self._voters():
             del self._lifelines[voter]
         self._responded_at = {each: time for each, time in self._responded_at.items() if each in known}
@@ -471,6 +474,11 @@ class Agreement:
             )
 
     def _learn(self, node_id: str, status: Status, sent_at: int) -> None:
+        if not status.progress.has_failing_disk:
+            self.failing_disks.discard(node_id)
+        elif node_id not in self.failing_disks:
+            self.failing_disks.add(node_id)
+            _log.warning("the disk of %s fails or is slow; see that node's log", node_id)
         _, theirs, is_committed = status.vote
         if is_committed:
             self._commit(theirs.term)

@@ -345,7 +345,7 @@ class Progress(NamedTuple):
     dropped_forked_keys: bool = False
     """Whether the node wrote more keys without a majority than it can remember."""
     has_failing_disk: bool = False
-    """Whether the node asks to be excluded: its journal fails, and it has no writes left to offer."""
+    """Whether the node asks to be excluded: its journal fails or is slow, and it has nothing to offer."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -319,9 +319,6 @@ class Ownership:
 
     def no_lease(self) -> NotReady:
         """Returns the error for a request that this node cannot serve or route while it has no lease."""
-        journal = self._shard.journal
-        if journal is not None and journal.failure and not self.joined:
-            return NotReady(f"{self._node_id} is excluded, and its disk fails; use another node")
         return NotReady(f"no majority: {self._node_id} cannot reach most of the cluster{_REMEDY}")
 
     def no_primary(self, key: str) -> NoOwnerReachable:

@@ -120,6 +120,7 @@ class Invalidations:
         self._sweeps = sweeps
         self._transport = transport
         self._peers = peers
+        self._unawaited_sync: asyncio.Future[str] | None = None
         self._admitted = 0
         """Number of tags and prefixes in the invalidations that this node is coordinating."""
         self._admitting = asyncio.Lock()
@@ -392,6 +393,9 @@ class Invalidations:
         journal = self._shard.journal
         if journal is None or durable is None:
             return Applied(removed)
+        if journal.is_slow and self._ownership.configuration.has_left_behind(self._node_id):
+            self._unawaited_sync = journal.sync()
+            return Applied(removed, is_unsaved=True)
         if not (failure := journal.failure):
             await durable.future
             if (failure := durable.result()) and not journal.failure:
@@ -399,6 +403,11 @@ class Invalidations:
         is_needed = failure and not self._ownership.configuration.has_left_behind(self._node_id)
         disk_error = failure if is_needed and any(map(journal.may_hold, fences)) else ""
         return Applied(removed, disk_error, is_unsaved=bool(failure))
+
+    @property
+    def is_syncing(self) -> bool:
+        """Whether fences that this node confirmed while it was excluded have yet to reach its slow disk."""
+        return self._unawaited_sync is not None and not self._unawaited_sync.done()
 
     def _wait_durable(self, fences: list[Fence], timeout_ms: int) -> Deferred[str] | None:
         """Waits for recorded fences to be journaled; the result is any disk error. None if not required."""

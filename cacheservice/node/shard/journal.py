@@ -105,6 +105,8 @@ class Journal:
 
         Meanwhile the node accepts nothing with `journal = "write"`, so its disk lacks no acknowledged write.
         """
+        self.is_slow = False
+        """Whether commits have been late for seconds. The node accepts writes, but asks to be excluded."""
         self.sync_requested = asyncio.Event()
         """Set while a caller waits for the pending records to become durable."""
         self._node_id = node_id
@@ -227,12 +229,16 @@ class Journal:
         If the sync fails, or takes three quarters of `timeout_ms`, the result is replaced by
         `on_failure(result, reason)`. The last quarter is left for the response.
         """
+        wait = _DurabilityWait(done, self.sync(), max(1, timeout_ms * 3 // 4), on_failure)
+        return Deferred(wait.ready, (wait.result,))
+
+    def sync(self) -> asyncio.Future[str]:
+        """Requests a commit of the pending records. Returns their `on_disk`, which must not be cancelled."""
         self.sync_requested.set()
         records = self._pending
         if records.on_disk is None:
             records.on_disk = asyncio.get_running_loop().create_future()
-        wait = _DurabilityWait(done, records.on_disk, max(1, timeout_ms * 3 // 4), on_failure)
-        return Deferred(wait.ready, (wait.result,))
+        return records.on_disk
 
     def may_hold(self, fence: Fence) -> bool:
         """Whether the disk may have entries with `journal = "write"` that the fence covers."""

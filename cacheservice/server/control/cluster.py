@@ -65,8 +65,13 @@ class ClusterServicer:
         return pb.ProtectedKeys(by_default=by_default, exceptions=sorted(exceptions))
 
     def _reason(self, member: Member) -> str:
-        """Returns gossip's reason for the member's state, and whether the member is excluded."""
-        reason, current = self._gossip.reason(member.node_id), self._node.ownership.configuration
-        if member.label == "alive" and current.term and member.node_id not in current.members:
-            return "; ".join(filter(None, ("excluded: it serves no keys", reason)))
-        return reason
+        """Returns gossip's reason for the member's state, and whether it is excluded or its disk fails."""
+        node, node_id, reasons = self._node, member.node_id, []
+        current = node.ownership.configuration
+        if member.label == "alive" and current.term and node_id not in current.members:
+            reasons.append("excluded: it serves no keys")
+        if node_id in node.agreement.failing_disks or (
+            node_id == node.node_id and node.progress().has_failing_disk
+        ):
+            reasons.append("its disk fails or is slow")
+        return "; ".join(filter(None, (*reasons, self._gossip.reason(node_id))))

@@ -95,6 +95,22 @@ async def test_a_disk_that_hangs_fails_the_journal_but_a_paused_process_does_not
 
 
 @pytest.mark.slow
+async def test_a_slow_disk_is_reported_until_it_recovers_but_refuses_nothing(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.persistence.journal.FLUSH_SECONDS", 0.01)
+    async with AsyncExitStack() as stack:
+        server, client = await serving(stack, folder, replication_timeout_seconds=0.4)
+        flusher = server._snapshots._journal
+        assert flusher is not None
+        async with flusher._lock:  # Holds up the commit.
+            write = asyncio.ensure_future(client.set(KEYS[0], b"1"))
+            await until(lambda: server._node.progress().has_failing_disk)
+        await write
+        await until(lambda: not server._node.progress().has_failing_disk)
+
+
+@pytest.mark.slow
 async def test_what_was_acknowledged_is_on_the_disk(folder: Path) -> None:
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, folder)

@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} runs, but serves no keys"
-          description: It cannot reach all other nodes, or they cannot reach it. Compare `cacheservice members`.
+          description: Its disk fails or is slow, or its link to another node is cut. Compare `cacheservice members`.
 
       - alert: CacheserviceNoMajority
         expr: cacheservice_cluster_minority{job=~".*cacheservice.*"} == 1
