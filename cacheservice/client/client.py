@@ -11,6 +11,7 @@ from functools import partial
 from itertools import starmap
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
+from weakref import WeakSet
 
 from cacheservice.address import split_list
 from cacheservice.certificates import Certificates, Tls
@@ -204,6 +205,8 @@ class Client(Commands[Value]):
         self._failed_invalidations = FailedInvalidations()
         self._repeating: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
+        self._subscriptions: WeakSet[Subscription[Any]] = WeakSet()
+        """The open subscriptions. They have no task, but need the event loop to answer the nodes' PINGs."""
         if self._has_telemetry:
             sdk.observe(self, Client._start_telemetry)
 

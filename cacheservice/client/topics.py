@@ -9,6 +9,7 @@ from collections.abc import Coroutine
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, Generic, Protocol, Self
+from weakref import WeakSet
 
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.cluster.nodes import Nodes
@@ -53,6 +54,7 @@ class SubscribingClient(Protocol):
     """The part of Client that a subscription uses."""
 
     nodes: Nodes
+    _subscriptions: WeakSet[Subscription[Any]]
 
     @property
     def timeout(self) -> float: ...
@@ -124,6 +126,7 @@ class Subscription(Generic[Value]):
     def close(self) -> None:
         """Ends the subscription, and the iteration if one is waiting for a message."""
         self._is_closed = True
+        self._cache._subscriptions.discard(self)
         if self._call is not None:
             self._call.cancel()
         if self._reconnect is not None:
@@ -192,7 +195,9 @@ class Subscription(Generic[Value]):
                 call = node.topics.Subscribe(pb.SubscribeRequest(topic=self.topic, seen=seen))
                 first = await anext(aiter(call))
             self._apply(first)
-            self._call, call = call, None
+            if not self._is_closed:
+                self._call, call = call, None
+                self._cache._subscriptions.add(self)
         except CallFailed as failure:
             raise from_call(*failure.status) from None
         except TimeoutError:

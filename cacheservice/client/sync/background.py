@@ -350,9 +350,9 @@ class Background:
             return not self._loop.is_closed()
         if self._waiting or self._in_flight or self._must_go_on() or self._keeps_thread:
             return True
-        return self._has_abandoned_writes() or any(
-            task.get_name() != UPKEEP for task in asyncio.all_tasks(self._loop)
-        )
+        if self._client._subscriptions or self._has_abandoned_writes():
+            return True
+        return any(task.get_name() != UPKEEP for task in asyncio.all_tasks(self._loop))
 
     def _start(self, call: ThreadCall[Any]) -> asyncio.Task[Any]:
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -142,3 +143,29 @@ async def test_another_thread_can_end_an_iteration(stack: AsyncExitStack) -> Non
         await asyncio.to_thread(messages.close)
         assert set(await reading) <= {TopicMessage(b"1")}
         await asyncio.to_thread(cache.close)
+
+
+@pytest.mark.parametrize("end", ["closed", "dropped"])
+async def test_a_thread_answers_pings_as_long_as_a_subscription_is_open(
+    stack: AsyncExitStack, end: str
+) -> None:
+    [server] = await cluster(stack, 1)
+
+    async def current_thread(_: Client[bytes]) -> threading.Thread:
+        return threading.current_thread()
+
+    def work() -> None:
+        with SyncClient(address_of(server), timeout=20) as cache:
+            messages = cache.subscribe("a", timeout=20).__enter__()
+            thread = cache.call(current_thread)
+            assert thread.is_alive()
+            cache.publish("a", b"1")
+            assert next(messages) == TopicMessage(b"1")
+            if end == "closed":
+                messages.close()
+            else:
+                del messages
+            thread.join(DEADLINE_SECONDS)
+            assert not thread.is_alive()
+
+    await asyncio.to_thread(work)
