@@ -17,6 +17,7 @@ import uvloop
 from pydantic import BaseModel, ByteSize
 
 from cacheservice.address import join_address, split_address
+from cacheservice.cli.exit_watchdog import start_exit_watchdog
 from cacheservice.cli.log import configure_logging
 from cacheservice.cli.output import fail
 from cacheservice.cli.settings import InvalidSettings, load_settings, unknown_variables
@@ -88,13 +89,21 @@ def run_node(
     *,
     on_start: Callable[[], None] = lambda: None,
     parent_started_us: int = 0,
+    exit_code: Callable[[Exception], int] = lambda _: 1,
 ) -> None:
     """Runs one node until SIGTERM or SIGINT.
 
     Raises OSError if the address cannot be bound, and NodeIdTaken if another process has the same node_id.
+    If threads hang afterwards, it ends the process with 1, or with the `exit_code` of the error.
     """
     configure_logging(settings)
-    uvloop.run(serve_node(settings, siblings, on_start, parent_started_us))
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        try:
+            runner.run(serve_node(settings, siblings, on_start, parent_started_us))
+        except Exception as error:
+            start_exit_watchdog(exit_code(error), error)
+            raise
+        start_exit_watchdog(1)
 
 
 def _option(name: str) -> Any:

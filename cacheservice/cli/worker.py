@@ -42,9 +42,14 @@ def main() -> None:
             config.siblings,
             on_start=_notify_parent,
             parent_started_us=config.parent_started_us,
+            exit_code=_exit_code,
         )
     except (OSError, NodeIdTaken) as error:
-        _fail(name, str(error), EXIT_NO_RESTART if isinstance(error, NodeIdTaken | UnusableFiles) else 1)
+        _fail(name, str(error), _exit_code(error))
+
+
+def _exit_code(error: Exception) -> int:
+    return EXIT_NO_RESTART if isinstance(error, NodeIdTaken | UnusableFiles) else 1
 
 
 def _fail(name: str, problem: str, code: int = 1) -> NoReturn:

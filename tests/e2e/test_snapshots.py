@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -75,3 +76,15 @@ def test_a_node_that_cannot_use_its_files_says_so_and_exits(tmp_path: Path, faul
     assert str(named) in error
     assert "Traceback" not in node.log.read_text()
     assert contents(folder) == before
+
+
+def test_a_stopped_node_exits_although_its_disk_hangs(tmp_path: Path) -> None:
+    flags = ("--data-dir", str(tmp_path / "data"), "--drain-seconds", "0")
+    node = NodeProcess(tmp_path, "n1", *flags, module="tests.e2e.hung_disk_node")
+    try:
+        node.wait_ready()
+        node.signal(signal.SIGUSR1)
+        assert node.stop() == 1
+    finally:
+        node.kill()
+    assert "exiting without them" in node.log.read_text().splitlines()[-1]
