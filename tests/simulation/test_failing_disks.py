@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from cacheservice.errors import NotOnDisk
+from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.operations import Delete, Get, Operation, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
@@ -81,6 +81,16 @@ def test_the_last_holder_stays_up_to_date_when_its_disk_fills(kind: str) -> None
         await asyncio.sleep(1)
         await restart(world, "n1", "n2", "n3")
         assert not (await call(world, "n1", Get(key))).value
+
+    simulate(3, story, JOURNALED)
+
+
+def test_a_restarted_node_acknowledges_no_invalidation_before_it_knows_the_members() -> None:
+    async def story(world: World) -> None:
+        world.stop()
+        host = world.start("n1")
+        with pytest.raises(NotReady, match="not joined"):
+            await host.node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
 
     simulate(3, story, JOURNALED)
 

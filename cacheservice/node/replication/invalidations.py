@@ -312,7 +312,11 @@ class Invalidations:
             await self._agreement.changed(deadline - self._clock.now_ms())
 
     def _require_available(self, fences: list[Fence]) -> set[Guarantee]:
-        """Returns the guarantees that fences of one kind cover, or raises NoOwnerReachable."""
+        """Returns the guarantees that fences of one kind cover. Raises NoOwnerReachable and NotReady."""
+        if not self._ownership.term:
+            raise NotReady(
+                "not invalidated: this node has not joined a cluster yet; retry, or check its seeds"
+            )
         distinct = fences if fences and plain_kind(fences[0].kind) is FenceKind.PREFIX else fences[:1]
         covered = {guarantee for fence in distinct for guarantee in self._covered(fence)}
         if not all(map(self._may_fence, covered)):
