@@ -96,9 +96,12 @@ class Layout:
     ) -> Holders:
         placement, seats, holders = self._placement, self._configuration.seats, Holders()
         if self._guarantee is Guarantee.STRICT and Guarantee.STRICT not in self._configuration.placements:
+            domains = self._target.failure_domain_count
             holders.refusal = (
-                f"too few failure domains for a strict namespace ({self._target.failure_domain_count} of "
+                f"too few failure domains for a strict namespace ({domains} of "
                 f"{MIN_STRICT_COPIES}); add nodes with another failure_domain"
+                if domains < MIN_STRICT_COPIES
+                else f"strict namespaces have not begun yet{_RETRY}"
             )
             return holders
         holders.last_in_sync = in_sync = placement.in_sync(placed)

@@ -341,10 +341,17 @@ class _Succession:
         return Configuration(term, self._first_version, seats, target, placements, term, is_moving)
 
     def _guarantees(self, ring: tuple[RingMember, ...]) -> list[Guarantee]:
-        """Returns the guarantees that are in use. STRICT begins once the ring has enough failure domains."""
+        """Returns the guarantees that are in use.
+
+        STRICT begins once participants in enough failure domains can record that, and no quorum is missing.
+        Otherwise it may have begun already, on disks that are away.
+        """
         used = {Guarantee.VOLATILE}.union(*(each.guarantees for each in self._survey.statuses.values()))
         has_begun = any(Guarantee.STRICT in each.placements for each in self._survey.accepted())
-        if not has_begun and shared_ring(ring).failure_domain_count < MIN_STRICT_COPIES:
+        present = shared_ring(tuple(place for place in ring if place.node_id in self._present))
+        if not (
+            has_begun or (present.failure_domain_count >= MIN_STRICT_COPIES and self._last.has_all_quorums)
+        ):
             used.discard(Guarantee.STRICT)
         return sorted(used)
 

@@ -98,6 +98,21 @@ def test_strict_keys_need_three_failure_domains_to_begin() -> None:
     assert served(Nodes("ab").first) == {VOLATILE, DURABLE}
 
 
+def test_strict_keys_begin_only_with_three_failure_domains_present() -> None:
+    nodes = Nodes("ab")
+    nodes.elect("abc")
+    assert STRICT not in served(nodes.draft("ac", stopped="b"))
+    assert STRICT in served(nodes.draft("abc"))
+
+
+def test_strict_keys_do_not_begin_while_the_disks_that_may_have_them_are_missing() -> None:
+    nodes = Nodes("ab")
+    nodes.update("a", process=1, disk=2, vote=Vote())
+    nodes.update("b", process=3)
+    nodes.elect("abc")
+    assert served(nodes.draft("abc")) == {VOLATILE}
+
+
 def test_a_refusal_names_its_cause_and_the_remedy() -> None:
     small = Layout(Nodes("ab").first, STRICT).holders("k").refusal
     assert "too few failure domains for a strict namespace (2 of 3); add nodes" in small
