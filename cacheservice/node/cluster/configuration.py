@@ -243,6 +243,10 @@ class Configuration:
         seat = self.seats.get(node_id)
         return seat.joined if seat is not None and seat.process == process else 0
 
+    def is_in_target(self, node_id: str) -> bool:
+        """Whether a node has a place in the target ring. A node that drains has none."""
+        return any(place.node_id == node_id for place in self.target)
+
     def keeps_members_of(self, before: Configuration) -> bool:
         """Whether all members of an earlier configuration are members now, and none has restarted."""
         return all(self.joined(each, before.seats[each].process) for each in before.members)

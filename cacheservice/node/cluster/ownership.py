@@ -116,12 +116,9 @@ class Layout:
         is_volatile = self._guarantee is Guarantee.VOLATILE
         if not is_volatile:
             # A node that leaves will not catch up, so writes do not wait for its disk, which may be failing.
-            ranks, staying = (
-                placement.ranks_after_hints,
-                [each.node_id for each in self._configuration.target],
-            )
+            ranks, stays = placement.ranks_after_hints, self._configuration.is_in_target
             best = min([ranks[each] for each in placed])
-            present = [each for each in present if each in staying or ranks[each] == best]
+            present = [each for each in present if ranks[each] == best or stays(each)]
         holders.in_sync = [each for each in in_sync if each in present]
         holders.targets = [each for each in wanted if each in self._members]
         holders.owners = list(dict.fromkeys(present + holders.targets))

@@ -205,7 +205,7 @@ class Handoff:
             journal.record_time()
             failure: str = await resolve(journal.wait_durable("", TIMEOUT_MS, lambda _, failure: failure))
             current = self._ownership.configuration
-            stays = any(place.node_id == self._node_id for place in current.target)
+            stays = current.is_in_target(self._node_id)
             if failure and stays and len(current.seats) > 1 and len(current.placements) > 1:
                 raise PeerUnreachable(self._node_id, failure, maybe_executed=False)
 

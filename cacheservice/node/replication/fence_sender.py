@@ -139,8 +139,9 @@ class FenceSender:
                 return
             applied = await self._request(node_id, batch, timeout_ms)
             # A failing disk must not keep its node from leaving. After a restart, it gets the whole table.
-            stays = any(place.node_id == node_id for place in self._ownership.configuration.target)
-            if applied is None or (applied.disk_error and stays):
+            if applied is None or (
+                applied.disk_error and self._ownership.configuration.is_in_target(node_id)
+            ):
                 return
             backlog.delivered(batch)
 

@@ -198,7 +198,7 @@ class Replica:
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
         self._discard_unacknowledged(changes)
-        is_drain = all(place.node_id != sender for place in self._ownership.configuration.target)
+        is_drain = not self._ownership.configuration.is_in_target(sender)
         versions = self.restore(changes, if_room=if_room, is_drain=is_drain)
         return self._when_durable(keys, versions, timeout_ms)
 
