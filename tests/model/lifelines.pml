@@ -1,6 +1,5 @@
 /* How one of two voters tells the other's crash from a partition: server/peers/lifelines.py, Agreement._poll,
- * and the quorum of a half in succession.py. Properties: only one node ever serves journaled keys alone, and
- * a node that keeps its volatile entries after its rival has stopped has missed no write.
+ * and journaled_quorum in quorums.py. Property: only one node ever serves journaled keys alone.
  *
  * Any step may be delayed for ever, which covers stalls, cuts and lifelines that are reset. Between the nodes
  * is either a firewall, which may refuse any connection, or a proxy, which may end any lifeline with a FIN.
@@ -11,7 +10,6 @@ mtype = { FIREWALL, PROXY, GONE_ON, FIN };
 typedef Node {
     bool has_crashed;
     bool is_alone;  /* It has accepted a term without the other node. */
-    bool wrote_volatile;
     bool wrote_journaled
 }
 
@@ -31,12 +29,8 @@ mtype middlebox;
 #define HAS_STOPPED (is_refused && has_ended)
 #endif
 
-/* _Succession._has_stopped_in_time, and is_running_half in _quorum_of */
-#ifdef NO_ANNOUNCEMENT
-#define HAS_STOPPED_IN_TIME HAS_STOPPED
-#else
+/* Tally.silent and Tally.has_witness */
 #define HAS_STOPPED_IN_TIME (HAS_STOPPED && !has_gone_on)
-#endif
 
 proctype voter(bit id) {
     bool is_refused;              /* Agreement.unreachable */
@@ -53,7 +47,6 @@ proctype voter(bit id) {
 
     /* Agreement.handle and on_vote. For volatile keys, a half needs no evidence. */
     :: atomic { !OWN.is_alone -> OWN.is_alone = true; lifeline[id]!GONE_ON }
-    :: atomic { OWN.is_alone -> OWN.wrote_volatile = true }
 
     /* A term in which the journaled keys have their quorum. */
     :: atomic {
@@ -61,10 +54,6 @@ proctype voter(bit id) {
         OWN.wrote_journaled = true;
         assert(!OTHER.wrote_journaled)
     }
-
-    /* _find_rivals clears the rival, and the volatile entries stay. A proxy's FIN can cut off the
-     * announcement, so this property holds only without one. */
-    :: atomic { OWN.is_alone && HAS_STOPPED_IN_TIME -> assert(!OTHER.wrote_volatile || middlebox == PROXY) }
 
     /* The process ends, and its kernel closes the port and the lifeline. */
     :: atomic { OWN.has_crashed = true; lifeline[id]!FIN; break }
