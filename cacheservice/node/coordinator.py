@@ -103,6 +103,7 @@ class Coordinator:
         Operations on one key are applied in order, except for reads with `nearest`. A forwarded request
         brings its own `hops_left`. `RequestBudget` describes `term`.
         """
+        self._ownership.has_clients = True
         budget = self._router.new_budget(timeout_ms, hops_left, term)
         date_retries(operations, budget.deadline)
         if self._ownership.has_new_holders_since(term):
@@ -134,7 +135,8 @@ class Coordinator:
         asks for the lease, and waits up to `wait_ms` while another caller holds it. With `keep_compressed`,
         values that are read on this node are not decompressed.
         """
-        if not (lease and (wait_ms or self._ownership.refusal(keys))):
+        self._ownership.has_clients = True
+        if not (lease and (wait_ms or self._ownership.refusal())):
             reads = self._primary.get_many(
                 keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
             )
@@ -159,6 +161,7 @@ class Coordinator:
 
         `attempt_ms` is their `Write.timeout_ms`.
         """
+        self._ownership.has_clients = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
         writes = self._primary.set_many(rows, timeout_ms, request_ids, term)
         if writes is None:

@@ -16,7 +16,7 @@ from cacheservice.node.cluster.agreement import LEASE_MS, Agreement, VoteStorage
 from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED, Configuration, Progress
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import ClusterView, Peers
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Transport
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.export.exporter import Exporter
 from cacheservice.node.forwarder import Forwarder
@@ -30,7 +30,8 @@ from cacheservice.node.rebalancing.transfer import HotReplicas, Transfer
 from cacheservice.node.regions.regions import Regions
 from cacheservice.node.replication.fence_sender import FenceSender
 from cacheservice.node.replication.invalidations import Invalidations
-from cacheservice.node.replication.repair import HintedHandoff, Reconciliation
+from cacheservice.node.replication.reconciliation import Reconciliation
+from cacheservice.node.replication.repair import HintedHandoff
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.routing import Router
@@ -104,7 +105,6 @@ class Node:
 
         self.replicator = replicator = Replicator(shard, clock, transport, ownership, agreement, timeout_ms)
         self.hinted_handoff = HintedHandoff(node_id, shard, transport, ownership, replicator)
-        self.reconciliation = Reconciliation(node_id, shard, clock, transport, ownership, replicator)
         self.invalidations = Invalidations(
             node_id,
             shard,
@@ -126,6 +126,9 @@ class Node:
             agreement,
             replicator.in_flight,
             replicator.hints.add,
+        )
+        self.reconciliation = Reconciliation(
+            node_id, shard, clock, transport, ownership, replicator.forked, transfer
         )
         self.handoff = Handoff(
             node_id, shard, ownership, transfer, self._is_handoff_paused, self._on_progress
@@ -197,9 +200,11 @@ class Node:
                 async with asyncio.timeout(CATCH_UP_PAUSE_MS / 1_000):
                     await self._term_began.wait()
 
-    async def accept_offers(self, offers: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+    async def accept_offers(self, offers: Sequence[Change], *, kind: OfferKind, timeout_ms: int) -> None:
         """Applies and commits writes from the losing side of a partition. Raises NotReady if that fails."""
-        changes = self.reconciliation.apply(offers, adds=adds)
+        changes = self.reconciliation.apply(offers, kind)
+        if self.regions is not None and kind is OfferKind.WRITES:
+            changes = self.regions.recorder.record_merged([offer.key for offer in offers], changes)
         for ack in await resolve(self.primary.commit(self.router.new_budget(timeout_ms, 0), changes)):
             if not isinstance(ack, int):
                 raise NotReady(ack.message)
@@ -255,6 +260,7 @@ class Node:
         """Passes a change of the gossip membership on to routing, load limits and the agreement."""
         self.shard.load_limits.ring_changed(view.ring, self.node_id)
         self.peers.view = view
+        self.ownership.count_members()
         self.router.ring_changed(view.ring)
         if self.on_view is not None:
             self.on_view(view)
@@ -303,6 +309,7 @@ class Node:
             dropped_hints,
             self.reconciliation.has_gap,
             has_failing_disk=(is_failing or is_slow) and not self.reconciliation.is_pending,
+            has_unsent=self.regions is not None and self.regions.has_unsent,
         )
 
     async def finish_writes(self, node_ids: Collection[str]) -> None:
@@ -330,12 +337,10 @@ class Node:
         self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
         self.invalidations.term_began(before)
         has_served = ownership.served_under.term > 0
-        if (diverged_at := self.reconciliation.term_began()) > SEPARATELY_FOUNDED:
-            self.invalidations.repeat(diverged_at)
+        diverged_at = self.reconciliation.term_began()
+        repeated = self.invalidations.repeat(diverged_at) if diverged_at > SEPARATELY_FOUNDED else []
         if self.regions is not None:
-            self.regions.term_began(
-                before, has_served=has_served, has_diverged=diverged_at > SEPARATELY_FOUNDED
-            )
+            self.regions.term_began(before, has_served=has_served, repeated=repeated)
         self.replicator.term_began(is_unbroken)
         self.replica.term_began(is_new_handoff)
         self.handoff.term_began(before)

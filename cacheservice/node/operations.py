@@ -500,6 +500,7 @@ class Change:
         "kind",
         "lease",
         "patch",
+        "replaces",
         "row",
         "version",
     )
@@ -516,6 +517,7 @@ class Change:
         lease: LeaseState | None = None,
         group: GroupMark | None = None,
         row: Row | None = None,
+        replaces: bool = False,
     ) -> None:
         self.row = row
         """Set if other regions have yet to learn of the change."""
@@ -533,6 +535,8 @@ class Change:
         """If set, `packed` has no value: applying the patch to the previous value produces it."""
         self.delta = delta
         """This change as a patch or a CHECK, which is sent first because it is smaller."""
+        self.replaces = replaces
+        """Marks a plain write or a deletion while writes are listed; see replication/forked_writes.py."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Change) and self._fields() == other._fields()
@@ -556,7 +560,14 @@ class Change:
             self.lease,
             group,
             self.row,
+            self.replaces,
         )
+
+    def mark_replacing(self) -> None:
+        """Sets `replaces` in both forms of the change."""
+        self.replaces = True
+        if self.delta is not None:
+            self.delta.replaces = True
 
     def carry(self, row: Row | None) -> None:
         """Adds a row of the outbox to the change in both of its forms."""

@@ -90,6 +90,7 @@ class Primary:
         self._peers = peers
         self._ownership = ownership
         self._replicator = replicator
+        self._forked = replicator.forked
         self.recorder: Recorder | None = None
         """None unless there are other regions."""
         self.time_share = TimeShare()
@@ -122,9 +123,9 @@ class Primary:
         changes: list[Change] = []
         positions: list[int] = []
         unchanged: set[int] = set()
-        batch_refusal = self._ownership.refusal()
+        refusal = self._ownership.refusal()
         if self._clock.now_ms() >= budget.deadline:
-            batch_refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
+            refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
         omitted: set[int] = set()
         sizes = self._shard.sizes(operations) if len(operations) > 1 else [0]
         if any(sizes):
@@ -144,11 +145,6 @@ class Primary:
             if is_full or position in omitted:
                 results.append(too_large())
                 continue
-            refusal = batch_refusal
-            if refusal is None and self._ownership.lacks_evidence:
-                refusal = self._ownership.refusal(
-                    operation.keys if isinstance(operation, Transaction) else (operation.key,)
-                )
             try:
                 if isinstance(operation, Transaction):
                     if has_postponed:
@@ -270,7 +266,7 @@ class Primary:
         """
         keys = [row[0] for row in rows]
         journal = self._shard.journal
-        if not self._ownership.may_read_locally(keys) or self._ownership.refusal(keys) is not None:
+        if not self._ownership.may_read_locally(keys) or self._ownership.refusal() is not None:
             return None
         if journal is not None and journal.refuses(keys):
             return None
@@ -283,6 +279,9 @@ class Primary:
         versions, errors, changes = self._shard.set_many(rows, with_changes=needs_commit)
         if recorder is not None:
             recorder.record_many(changes)
+        if self._forked.is_listing:
+            for change in changes:
+                change.mark_replacing()
         if not changes:
             return Writes(versions, [1 if version else 0 for version in versions], errors)
         budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0)
@@ -318,10 +317,7 @@ class Primary:
     ) -> list[Result]:
         """Updates the results at `positions` with the outcome of their commit."""
         for index, position in enumerate(positions):
-            operation, outcome = operations[position], acks[index]
-            ack = (
-                _contested() if self._ownership.is_contested and is_read_modify_write(operation) else outcome
-            )
+            operation, ack = operations[position], acks[index]
             if isinstance(ack, int):
                 results[position] = _acknowledged(operation, results[position], ack)
             elif isinstance(read := results[position], GetResult):
@@ -344,7 +340,12 @@ class Primary:
             shard.journal.check(key)
         if self.recorder is not None and isinstance(operation, Write):
             self.recorder.begin_write(operation)
+        is_listed = self._forked.is_listing and isinstance(operation, Write)
+        if is_listed:
+            self._forked.edited(key)
         result, change = shard.apply(operation)
+        if is_listed and change is not None and not is_read_modify_write(operation):
+            change.mark_replacing()
         if change is None and isinstance(operation, Write):
             shard.block_restore(key)
         if self.recorder is not None and isinstance(operation, Write):
@@ -354,36 +355,51 @@ class Primary:
     def _transact(
         self, operation: Transaction, run: Run | None, refusal: CacheServiceError | None, room: int
     ) -> tuple[Result, list[Change]]:
-        if operation.writes:
-            if refusal is not None:
-                raise refusal
-            if self._ownership.is_contested:
-                raise _contested()
-            if self._shard.journal is not None:
-                self._shard.journal.check(operation.key)
+        if refusal is not None and (operation.writes or self._ownership.has_too_few_members):
+            raise refusal
+        if operation.writes and self._shard.journal is not None:
+            self._shard.journal.check(operation.key)
         began = self._clock.now_ms()
         if run is None:
             is_behind = bool(self.queued) and any(key in self.queued for key in operation.writes)
             if is_behind or self.time_share.wait_ms(operation.key, began) > 0:
                 raise postponed()
             run = self.short_run(operation)
+        replaced: set[str] = set()
+        is_listed = self._forked.is_listing and bool(operation.writes)
+        if is_listed:
+            run = partial(self._run_listed, operation, replaced)
         if self.recorder is not None:
             self.recorder.begin_transaction(operation)
         try:
             result, changes = transactions.execute(self._shard, self._clock, operation, room, run)
         finally:
             self.time_share.record(operation.key, began, self._clock.now_ms())
+        if is_listed:
+            self._forked.mark_transaction(operation, changes, replaced)
         if self.recorder is not None:
             for change in changes:
                 if change.key in operation.writes:
                     self.recorder.record(operation, change.key, change)
         return result, changes
 
+    def _run_listed(self, operation: Transaction, replaced: set[str], keyspace: Keyspace) -> list[bytes]:
+        """Runs a transaction at once, and adds the keys that it sets or deletes unread to `replaced`."""
+        response = operation.run(keyspace)
+        replaced.update([key for key in keyspace.replaced if key in keyspace.staged])
+        if self._ownership.is_contested and not replaced.issuperset(operation.keys):
+            raise _contested()
+        for key in operation.writes:
+            self._forked.edited(key)
+        return response
+
     def _apply_read_only(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Executes a read while this node refuses writes; raises `refusal` for other operations.
 
         A miss that asks for the lease is refused too, because the loaded value could not be stored here.
         """
+        if self._ownership.has_too_few_members:
+            raise refusal
         if isinstance(operation, ReadCollection):
             return self._shard.apply(operation)[0]
         if not isinstance(operation, Get):
@@ -428,7 +444,7 @@ def _acknowledged(operation: Operation, result: Result, replicas: int) -> Result
 def _contested() -> NotReady:
     return NotReady(
         "no majority: half of the nodes cannot be reached, and may be changing the same key; "
-        "retry when they are back"
+        "retry when they are back, or in 15 s"
     )
 
 

@@ -81,7 +81,7 @@ class Router:
                 return False
             if holders.primary != self.node_id and not self._shard.holds(key, min_version):
                 return False
-        return self._ownership.is_serving()
+        return self._ownership.is_serving() and not self._ownership.has_too_few_members
 
     def next_node(
         self, budget: RequestBudget, operation: Operation, unreachable: frozenset[str]

@@ -117,8 +117,6 @@ class OutdatedEntries:
         else:
             doubt = ""
         is_final = folder.manifest.content.is_final and not is_open
-        self.allows_stale = is_allowed
-        """Whether an operator has asked for these entries, by a setting or by putting a backup back."""
         self.doubt = "" if is_allowed or is_final else doubt
         """Why all entries without `journal = "write"` count as outdated; "" if they do not."""
         has_changes = found is not None and not (

@@ -23,13 +23,13 @@ from typing import NamedTuple
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.membership import Member, Phase
-from cacheservice.node.cluster.configuration import INCOMPLETE, Configuration
+from cacheservice.node.cluster.configuration import INCOMPLETE, Configuration, Recovered
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
-from cacheservice.node.shard.namespaces import Guarantee, Namespaces
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
@@ -110,14 +110,8 @@ class Recovery:
         loaded = {node_id for node_id, status in statuses.items() if status.restored}
         loading = [each.node_id for each in starting if each.snapshot and each.node_id not in loaded]
         present = {self._node.node_id, *(each.node_id for each in starting)}
-        voters = dict(latest.volatile.voters[-1] if latest.term else ())
-        witnesses = {*voters, *self._node.agreement.initial_pods[:1]}
-        needs_voters = any(each.restored and not each.trusts_snapshot for each in statuses.values())
-        absent = sorted((witnesses if needs_voters else latest.seats.keys()) - present)
-        # Snapshots count only with all voters. But a majority must serve its other keys.
-        is_volatile = self._node.shard.namespaces.guarantees == {Guarantee.VOLATILE}
-        needs_all = needs_voters and (is_volatile or 2 * len(voters.keys() - present) >= len(voters))
-        missing = absent if needs_all else missing_nodes(latest, present)
+        absent = sorted(latest.seats.keys() - present)
+        missing = missing_nodes(latest, present)
         if missing:
             self._awaits_all_until = self._clock.now_ms() + STRAGGLER_WAIT_MS
         elif self._clock.now_ms() < self._awaits_all_until:
@@ -127,23 +121,19 @@ class Recovery:
         else:
             self.stage, self.node_ids = (Stage.LOADING, loading) if loading else (Stage.GATHERING, missing)
 
-    async def finish(self, restored: int, *, has_gap: bool, allows_stale: bool, wait_ms: float) -> None:
+    async def finish(self, recovered: Recovered, wait_ms: float) -> None:
         """Reports the restored files to the cluster, and waits until the node may enter the ring.
 
-        See `Status` for `restored` and `has_gap`. Missing nodes are awaited for `wait_ms`.
-        `allows_stale`: an operator has asked for the files' entries even if they may have been replaced.
+        Missing nodes are awaited for `wait_ms`.
         """
         node, began = self._node, self._clock.now_ms()
         is_outdated = self.stage is Stage.RUNNING
-        node.agreement.restored = min(restored, INCOMPLETE) if has_gap or is_outdated else restored
-        node.agreement.has_journal_gap = has_gap
-        node.agreement.trusts_snapshot = allows_stale
+        if recovered.has_journal_gap or is_outdated:
+            recovered = recovered._replace(restored=min(recovered.restored, INCOMPLETE))
+        node.agreement.recovered = recovered
         if node.node_id in self._saved.members:
             node.ownership.served_under = self._saved
-            if node.agreement.initial_pods and not allows_stale:
-                # Another cluster exists only if the founder has lost its disk, with unknown writes.
-                node.reconciliation.withheld_below = node.shard.next_version()
-        elif restored and not (self._saved.term or is_outdated):
+        elif recovered.restored and not (self._saved.term or is_outdated):
             node.reconciliation.offer_all()
         limits = {Stage.GATHERING: wait_ms, Stage.LOADING: LOADING_WAIT_MS}
         logged = ""
@@ -164,7 +154,7 @@ class Recovery:
         founded = latest.volatile.forks[0]
         seat = latest.seats.get(self._node.node_id)
         if self._saved.term and self._saved.volatile.forks[0] == founded:
-            return seat is not None and not seat.process
+            return (seat is not None and not seat.process) or latest.wants_copies_of(self._saved)
         # Files from before the cluster was founded are merged for as long as it remembers all deletions.
         written = max(each.snapshot for each in self._members() if each.node_id == self._node.node_id)
         return max(written, self._clock.wall_ms() - TOMBSTONE_MS) <= founded >> LOGICAL_BITS

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
-from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE
+from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.transfer import prefetched
 from cacheservice.node.shard.shard import Shard
@@ -240,6 +240,7 @@ class Restorer:
         self._wait_seconds = config.restore_wait_seconds
         self._folder = folder
         self._config = config
+        self._uncertain_ms = 0
         self._outdated: OutdatedEntries | None = None
         self._evicted: set[str] = set()
         """The keys that were evicted before the journal began."""
@@ -319,12 +320,8 @@ class Restorer:
         await self._open_intent_log(node.shard, folder.intents_path)
         if node.regions is not None:
             node.regions.was_empty = manifest.is_final and manifest.is_outbox_empty
-        await recovery.finish(
-            restored if is_restored else min(self.snapshot_ms, INCOMPLETE),
-            has_gap=has_gap,
-            allows_stale=self._outdated.allows_stale if self._outdated else self._config.restore_after_crash,
-            wait_ms=self._wait_seconds * 1_000,
-        )
+        restored = restored if is_restored else min(self.snapshot_ms, INCOMPLETE)
+        await recovery.finish(Recovered(restored, has_gap, self._uncertain_ms), self._wait_seconds * 1_000)
         if manifest.is_final:  # The first vote clears it too, but writes do not wait for a slow disk.
             with suppress(OSError):
                 await in_thread(folder.manifest.update, is_final=False)
@@ -427,7 +424,7 @@ class Restorer:
             timeout_ms = inf  # A namespace may have become durable since the snapshot.
         if outdated.has_other_modes:
             timeout_ms = inf  # A new snapshot must replace the files before the node serves.
-        node.agreement.uncertain_ms = found.start_clock(self._clock, self._uptime).uncertain_ms
+        self._uncertain_ms = found.start_clock(self._clock, self._uptime).uncertain_ms
         taken, entries, size = latest, 0, 0
         if found.snapshot is not None:
             taken, entries = found.time_of(found.snapshot), found.snapshot.footer.entries

@@ -415,7 +415,7 @@ class Snapshots:
                 [writer] = begun
                 if self._journal is not None:
                     await self._journal.begin_next(writer)
-                if node.agreement.has_journal_gap and node.shard.namespaces.strictest_journal():
+                if node.agreement.recovered.has_journal_gap and node.shard.namespaces.strictest_journal():
                     await in_thread(folder.mark_gap, taken)  # This snapshot does not close the gap.
                 version = node.shard.next_version()  # Above all in the journals that this snapshot replaces.
                 async with aclosing(capture(node.shard, self._clock, dictionaries, yield_cpu)) as blocks:

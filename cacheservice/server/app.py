@@ -20,6 +20,7 @@ from cacheservice.frontends.grpc.pubsub import TopicServicer
 from cacheservice.frontends.http.endpoints import http_server
 from cacheservice.frontends.resp.listener import RedisListener
 from cacheservice.membership import PROTOCOL, Member, Membership, MembershipConfig, Phase
+from cacheservice.node.cluster.joining import SEED_WAIT_MS
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.node import Node
 from cacheservice.node.shard.compression import Compression
@@ -59,7 +60,6 @@ from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.peers.lifelines import Lifelines
-from cacheservice.server.peers.other_pods import OtherPods
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.process.background import (
     TrainingThread,
@@ -269,24 +269,23 @@ class NodeServer:
 
         As long as the seeds' names cannot be resolved, it waits for that: during a DNS failure it would
         otherwise serve as a separate cluster next to the existing one. It does not serve while other nodes
-        refuse it either, or while it expects other pods, because it would lack all their entries. Nor does
-        it serve while a seed may be serving separately; see `reason_to_wait`. Raises UnusableFiles.
+        refuse it either, or while it waits for its seeds; see `reason_to_wait`. Raises UnusableFiles.
         """
         settings = self._settings
         own = self._core.local.address
         seconds, others = settings.join_timeout_seconds, any(seed != own for seed in settings.seeds)
         has_seeds = others or bool(self._siblings)
+        patient_until = self._clock.now_ms() + SEED_WAIT_MS
         has_joined = not has_seeds or await self._gossip.joined(seconds, others=others)
-        replicas = OtherPods(settings, {own, *self._siblings}, self._clock)
-        while await self._must_wait_to_join(replicas):
-            has_joined = await self._gossip.joined(seconds, others=others)
+        while await self._must_wait_to_join(patient_until):
+            has_joined = await self._gossip.joined(0, others=others)
         if not has_joined:
             _log.warning(
                 "no seed answered; serving alone until one does%s", self._gossip.describe_seed_errors()
             )
         await self._gossip.holds_id()
         await self._snapshots.restore(self._node, lambda: self._core.members)
-        while settings.data_dir and await self._must_wait_to_join(replicas):
+        while settings.data_dir and await self._must_wait_to_join(patient_until):
             pass  # A partition may have begun during the restore.
         await self._gossip.holds_id()
         self._admission.is_open = True
@@ -301,13 +300,15 @@ class NodeServer:
         """
         await self._readiness.until_ready(self._settings.warmup_timeout_seconds)
 
-    async def _must_wait_to_join(self, replicas: OtherPods) -> bool:
+    async def _must_wait_to_join(self, patient_until: int) -> bool:
         """Whether other nodes refuse this one, or are missing. If so, reports the reason and pauses."""
         refusal = await self._gossip.refusal()
         # Waiting for other pods is part of a normal start, and logged errors raise an alert.
         level = logging.ERROR if refusal else logging.WARNING
-        refusal = refusal or replicas.awaited(self._core.members, self._gossip.other_seeds())
-        refusal = refusal or await reason_to_wait(self._settings, self._node, self._gossip)
+        is_patient = self._clock.now_ms() < patient_until
+        refusal = refusal or await reason_to_wait(
+            self._settings, self._node, self._gossip, is_patient=is_patient
+        )
         if refusal and refusal != self._health.reason:
             _log.log(level, "not ready: %s%s", refusal, self._gossip.describe_seed_errors())
             self._admission.closed_because = refusal

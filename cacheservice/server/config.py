@@ -330,8 +330,8 @@ class Settings(LoadSettings, BaseSettings):
     replication: Replication = "all"
     """Deprecated and ignored: every write waits for its replicas."""
     min_members: Annotated[int, Field(ge=0, le=10_000)] = 0
-    """Minimum number of nodes in the ring for writes. With fewer, writes are refused, as in both halves
-    of an evenly split cluster."""
+    """Minimum number of nodes, below which nothing is served. Set it to a majority of the nodes if you prefer
+    refusal to a minority that serves old values and begins counters anew."""
     vnodes: Annotated[int, Field(ge=1, le=4096)] = 256
     """Virtual nodes on the ring for each unit of weight. While nodes have different values, those with more
     own a larger share of the keys."""
@@ -359,22 +359,20 @@ class Settings(LoadSettings, BaseSettings):
     """How long a node may be silent before the others exclude it, and complete their writes without it."""
     join_timeout_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 5.0
     """How long a starting node tries to reach a seed before it serves on its own. The time starts when the
-    name of a seed can be resolved, because until then other nodes may exist. Seeds that neither respond
-    nor refuse connections are awaited without a limit. With a data_dir or strict namespaces, a node that
-    knows no cluster waits until all seeds respond. So does one that finds no majority of the disks."""
+    name of a seed can be resolved, because until then other nodes may exist. A node that finds no cluster
+    waits at least 8 seconds for silent seeds. One with a data_dir and journaled or strict keys waits for them
+    without a limit."""
     ordinal: Annotated[int, Field(ge=0)] | None = None
-    """The pod's number in its StatefulSet. There are other replicas if it is above 0, or if the seeds resolve
-    to other pods. The node then waits up to warmup_timeout_seconds longer before it serves on its own."""
+    """The pod's number in its StatefulSet. The node then counts initial_pods among its seeds."""
     initial_pods: Annotated[
         tuple[Annotated[int, Field(ge=0)] | Name, ...],
         Field(min_length=1, max_length=10_000),
         NoDecode,
         BeforeValidator(_split_list),
     ] = (0, 1, 2)
-    """With ordinal and data_dir: the pods that found a cluster with journal = "write" or strict namespaces,
-    separated by commas. Give their ordinals, or their names if several StatefulSets form one cluster.
-    The first takes part in every start of a cluster with volumes, so it must exist at every size, and be
-    the same on all pods."""
+    """With ordinal: the pods that found a cluster with journal = "write" or strict namespaces, separated by
+    commas. Give their ordinals, or their names if several StatefulSets form one cluster. Any cluster that is
+    founded without the first is a minority, so that pod must exist at every size."""
     warmup_timeout_seconds: Annotated[float, Field(ge=0, le=86_400, allow_inf_nan=False)] = 600.0
     """How long a node waits to receive the entries that it owns before it reports ready anyway. Once it is
     ready, the next node can be stopped without losing entries."""
@@ -511,8 +509,8 @@ class Settings(LoadSettings, BaseSettings):
 
     @property
     def initial_node_ids(self) -> tuple[str, ...]:
-        """The ids of the initial pods, or of their first workers, in a StatefulSet with volumes."""
-        if self.ordinal is None or self.data_dir is None:
+        """The ids of the initial pods, or of their first workers, in a StatefulSet."""
+        if self.ordinal is None or (self.data_dir is None and not self.pod_name.endswith(f"-{self.ordinal}")):
             return ()
         suffix = "" if self.pod_name == self.node_id else "-w0"
         return tuple(name + suffix for name in self.initial_pod_names)

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from cacheservice.node.cluster.configuration import Evidence
-from cacheservice.node.cluster.joining import evidence_to_enter, foreign_nodes, missing_pods
+from cacheservice.node.cluster.joining import (
+    awaits_closed_ports,
+    foreign_nodes,
+    knows_cluster,
+    missing_pods,
+    needs_all_seeds,
+)
 from cacheservice.node.node import Node
 from cacheservice.persistence.files import UnusableFiles, format_list, unused_journaled_folders
 from cacheservice.persistence.threads import in_thread
@@ -16,8 +21,10 @@ _DOCS = "docs/consistency.md#when-a-starting-node-waits"
 _FOLDER_DOCS = "docs/operations/persistence.md#starting-with-an-empty-folder"
 
 
-async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
+async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip, *, is_patient: bool) -> str:
     """Describes why a starting node must not enter the ring yet; empty if it may go on.
+
+    Unless `is_patient`, it does without its seeds where it can; see node/cluster/joining.py.
 
     Raises UnusableFiles if no cluster is running, and data_dir has journaled entries that no node restores;
     or if the node's folder and other nodes belong to separately founded clusters with such entries.
@@ -35,13 +42,17 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     is_running = any(status.vote.accepted.term and status.place for status in statuses.values())
     # Nodes that share data_dir have locked their folders by the time they respond.
     unused = "" if is_running or node.agreement.vote.accepted.term else await _unused_folders(settings)
-    evidence = Evidence.RESPONSE if unused else evidence_to_enter(node.node_id, statuses)
-    if evidence is Evidence.NONE:
+    own = statuses[node.node_id]
+    needs_all = bool(unused) or needs_all_seeds(own)
+    if not unused and (knows_cluster(statuses) or not (needs_all or is_patient)):
         return ""
-    needs_response = evidence is Evidence.RESPONSE
-    awaited = await gossip.silent_seeds(statuses, or_closed=needs_response)
-    if needs_response:
+    awaited = await gossip.silent_seeds(statuses, or_closed=awaits_closed_ports(own))
+    if needs_all:
         awaited = awaited or sorted(members - statuses.keys())
+    pods = missing_pods(settings.initial_node_ids, statuses, own)
+    if not needs_all:
+        names = format_list(awaited or pods)
+        return names and f"this node waits some seconds for {names}, which may be serving already"
     ending = f"{unused and f'. Also, {unused}'} ({_DOCS})"
     if awaited:
         return (
@@ -49,7 +60,7 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
             "or have newer data on disk. Start these nodes; if they are gone for good, "
             f"remove them from seeds{ending}"
         )
-    if pods := missing_pods(settings.initial_node_ids, statuses, statuses, evidence):
+    if pods:
         return (
             f"this node waits for {format_list(pods)}, because pods that DNS omits may have newer data. "
             "Scale the StatefulSet up, or set initial_pods if it is to have no such pods. "
@@ -60,9 +71,9 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip) -> str:
     return ""
 
 
-async def missing_seeds(gossip: Gossip, node_ids: Collection[str], evidence: Evidence) -> list[str]:
-    """Serves `Agreement.missing_seeds`. A seed that runs must be among the nodes that the round has heard."""
-    return await gossip.silent_seeds(node_ids, or_closed=evidence is Evidence.RESPONSE, or_running=True)
+async def missing_seeds(gossip: Gossip, node_ids: Collection[str], or_closed: bool) -> list[str]:
+    """Serves `Agreement.missing_seeds`. A seed that runs must be among the given nodes."""
+    return await gossip.silent_seeds(node_ids, or_closed=or_closed, or_running=True)
 
 
 async def _unused_folders(settings: Settings) -> str:

@@ -204,26 +204,6 @@ class Placement(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @_typing.final
-    class RivalsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     TERM_FIELD_NUMBER: _builtins.int
     MAJORITY_TERM_FIELD_NUMBER: _builtins.int
     FORKS_FIELD_NUMBER: _builtins.int
@@ -236,16 +216,15 @@ class Placement(_message.Message):
     RANKS_AFTER_HINTS_FIELD_NUMBER: _builtins.int
     IS_CONTESTED_FIELD_NUMBER: _builtins.int
     FORKED_AFTER_FIELD_NUMBER: _builtins.int
-    RIVALS_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The last term in which it had its quorum."""
     majority_term: _builtins.int
-    """The last term in which that quorum was a majority."""
+    """The last term in which that quorum was a majority; 0 while the cluster lacks seeds since its founding."""
     copies: _builtins.int
     """The number of owners of each key in that ring."""
     is_contested: _builtins.bool
-    """True if the members are exactly half of the live voters."""
+    """True if the members are exactly half of the live voters, and serve only reads and plain writes."""
     forked_after: _builtins.int
     """The majority_term at the time of the last fork."""
     @_builtins.property
@@ -277,10 +256,6 @@ class Placement(_message.Message):
         """The ranks once all hints are delivered."""
 
     @_builtins.property
-    def rivals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The Seat.disk of each absent voter that may be serving separately."""
-
-    @_builtins.property
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holder]:
         """All members since the last completed handoff. After the loss of a disk, the merge waits for them."""
 
@@ -299,12 +274,11 @@ class Placement(_message.Message):
         ranks_after_hints: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         is_contested: _builtins.bool = ...,
         forked_after: _builtins.int = ...,
-        rivals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         holders: _abc.Iterable[Global___Holder] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "holders", b"holders", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "rivals", b"rivals", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "holders", b"holders", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -393,7 +367,8 @@ class Configuration(_message.Message):
     IS_MOVING_FIELD_NUMBER: _builtins.int
     IS_LAGGING_FIELD_NUMBER: _builtins.int
     LOST_IN_FIELD_NUMBER: _builtins.int
-    MISSING_EVIDENCE_FIELD_NUMBER: _builtins.int
+    LISTED_SINCE_FIELD_NUMBER: _builtins.int
+    HAS_UNSENT_FIELD_NUMBER: _builtins.int
     COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
@@ -407,8 +382,10 @@ class Configuration(_message.Message):
     """True while a node is excluded, or waits for its hints."""
     lost_in: _builtins.int
     """The latest term in which lost entries were given up, or all nodes had restarted."""
-    missing_evidence: _builtins.int
-    """Volatile keys are read-only until each seed: 1 responds or has a closed port, 2 responds. 0 if they are not."""
+    listed_since: _builtins.int
+    """The first_version of the term since which the members list the default keys that they write; 0 if they do not."""
+    has_unsent: _builtins.bool
+    """True if a node has reported has_unsent, and may have been lost since."""
     completions_lost_ms: _builtins.int
     """The highest completions_lost_ms of the members."""
     @_builtins.property
@@ -435,12 +412,13 @@ class Configuration(_message.Message):
         is_moving: _builtins.bool = ...,
         is_lagging: _builtins.bool = ...,
         lost_in: _builtins.int = ...,
-        missing_evidence: _builtins.int = ...,
+        listed_since: _builtins.int = ...,
+        has_unsent: _builtins.bool = ...,
         completions_lost_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "lost_in", b"lost_in", "missing_evidence", b"missing_evidence", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "handoff", b"handoff", "has_unsent", b"has_unsent", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -537,10 +515,10 @@ class NodeStatus(_message.Message):
     DROPPED_FORKED_KEYS_FIELD_NUMBER: _builtins.int
     COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     GUARANTEES_DIGEST_FIELD_NUMBER: _builtins.int
-    TRUSTS_SNAPSHOT_FIELD_NUMBER: _builtins.int
     IS_NEW_FIELD_NUMBER: _builtins.int
     UNCERTAIN_MS_FIELD_NUMBER: _builtins.int
     HAS_FAILING_DISK_FIELD_NUMBER: _builtins.int
+    HAS_UNSENT_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its Seat.process."""
     disk: _builtins.int
@@ -569,14 +547,14 @@ class NodeStatus(_message.Message):
     """For how much of the last minute, from its start, it may lack completion records."""
     guarantees_digest: _builtins.int
     """A checksum of the guarantee of each namespace. Nodes warn if theirs differ."""
-    trusts_snapshot: _builtins.bool
-    """True if its snapshot counts although a voter is missing: an operator has asked for it."""
     is_new: _builtins.bool
     """True if its process knows no committed term in which it was a member."""
     uncertain_ms: _builtins.int
     """Downtime that it has deducted from restored entries, and that only its wall clock measured."""
     has_failing_disk: _builtins.bool
     """True if it asks to be excluded: its journal fails, and it has no writes left to offer."""
+    has_unsent: _builtins.bool
+    """True if it has held a change for another region for over a second."""
     @_builtins.property
     def place(self) -> Global___RingPlace:
         """The place that it asks for; absent while it starts or leaves."""
@@ -619,14 +597,14 @@ class NodeStatus(_message.Message):
         dropped_forked_keys: _builtins.bool = ...,
         completions_lost_ms: _builtins.int = ...,
         guarantees_digest: _builtins.int = ...,
-        trusts_snapshot: _builtins.bool = ...,
         is_new: _builtins.bool = ...,
         uncertain_ms: _builtins.int = ...,
         has_failing_disk: _builtins.bool = ...,
+        has_unsent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "trusts_snapshot", b"trusts_snapshot", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_unsent", b"has_unsent", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -944,6 +944,7 @@ class Copies(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     REGION_ROWS_FIELD_NUMBER: _builtins.int
+    REPLACING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of the plain entries."""
@@ -990,6 +991,10 @@ class Copies(_message.Message):
     def region_rows(self) -> Global___RegionRows:
         """For the entries of the whole batch, what other regions have yet to learn of them."""
 
+    @_builtins.property
+    def replacing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Without a majority: the positions of the plain writes and deletions. The other changes count as edits in a merge."""
+
     def __init__(
         self,
         *,
@@ -1004,10 +1009,11 @@ class Copies(_message.Message):
         leases: _abc.Iterable[Global___LeaseCopy] | None = ...,
         groups: _abc.Iterable[Global___CopyGroup] | None = ...,
         region_rows: Global___RegionRows | None = ...,
+        replacing: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["region_rows", b"region_rows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "region_rows", b"region_rows", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "region_rows", b"region_rows", "replacing", b"replacing", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1343,15 +1349,18 @@ class OfferRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     ADDS_FIELD_NUMBER: _builtins.int
+    ARE_COPIES_FIELD_NUMBER: _builtins.int
     adds: _builtins.bool
     """True: they come from a separately founded cluster, and count even for keys that the receiver lacks."""
+    are_copies: _builtins.bool
+    """True: they are not writes, but entries of which the receiver's side may have had no copy."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
 
     @_builtins.property
     def copies(self) -> Global___Copies:
-        """At most 10,000. A negative entry stands for a deletion."""
+        """At most 10,000. A negative entry stands for a deletion. One with an origin is an edit of that version."""
 
     def __init__(
         self,
@@ -1359,10 +1368,11 @@ class OfferRequest(_message.Message):
         header: Global___PeerHeader | None = ...,
         copies: Global___Copies | None = ...,
         adds: _builtins.bool = ...,
+        are_copies: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds", b"adds", "copies", b"copies", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds", b"adds", "are_copies", b"are_copies", "copies", b"copies", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ from random import Random
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import VoteStorage
-from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Vote
+from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered, Vote
 from cacheservice.node.node import Node
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
@@ -71,8 +71,6 @@ class Disks:
     def __init__(self, rng: Random) -> None:
         self.are_there = False
         """Whether nodes that are told to stop write a snapshot."""
-        self.restores_after_crash = False
-        """As restore_after_crash."""
         self.restore_ms = inf
         """As restore_timeout_seconds."""
         self.read_seconds = BLOCK_SECONDS
@@ -210,7 +208,6 @@ class Disks:
     async def restore(self, node: Node, clock: Clock, members: Callable[[], Collection[Member]]) -> str:
         """Restores the node's files, if it may, and begins its journal; returns what happened."""
         node_id, disk_clock = node.node_id, self._start_clock(node.node_id, clock)
-        node.agreement.uncertain_ms = disk_clock.uncertain_ms
         self.late.pop(node_id, None)
         self._stops.pop(node_id, None)
         if node_id not in self.votes:
@@ -227,12 +224,8 @@ class Disks:
         restored = self.snapshot_ms(node_id)
         if snapshot := self.snapshots.get(node_id):
             restored = FINAL if node_id in self._final else snapshot.version
-        await recovery.finish(
-            min(restored, INCOMPLETE) if node_id in self._gaps else restored,
-            has_gap=False,
-            allows_stale=self.restores_after_crash,
-            wait_ms=WAIT_SECONDS * 1_000,
-        )
+        restored = min(restored, INCOMPLETE) if node_id in self._gaps else restored
+        await recovery.finish(Recovered(restored, uncertain_ms=disk_clock.uncertain_ms), WAIT_SECONDS * 1_000)
         self._final.discard(node_id)
         now = SnapshotTime.of(clock)
         self._started[node_id] = disk_clock.at(now)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Any
@@ -36,10 +36,16 @@ class Call:
         return f"[{self.began:.3f}, {self.ended:.3f}] {self.route}: {self.action}{argument} -> {self.result}"
 
 
-def check_no_resurrection(key: str, calls: Sequence[Call], excused: Sequence[tuple[float, float]]) -> None:
+def check_no_resurrection(
+    key: str,
+    calls: Sequence[Call],
+    excused: Sequence[tuple[float, float]],
+    is_lost: Callable[[Call], bool] = lambda _: False,
+) -> None:
     """Raises Violation if a read returned a value after its replacement had been acknowledged.
 
-    Values must be unique. Reads that begin in one of the `excused` intervals may be stale.
+    Values must be unique. Reads that begin in one of the `excused` intervals may be stale. A write
+    `is_lost` if all nodes that knew of it are.
     """
     writes = [call for call in calls if call.action == "set" and call.result is not False]
     origins = {write.argument: write for write in writes}
@@ -53,7 +59,7 @@ def check_no_resurrection(key: str, calls: Sequence[Call], excused: Sequence[tup
             continue
         for write in writes:
             is_later = (write.lease or write).began > (origin.lease or origin).ended
-            if is_later and write.result is True and write.ended < read.began:
+            if is_later and write.result is True and write.ended < read.began and not is_lost(write):
                 raise Violation(f"{key} was resurrected:\n{origin}\n{write}\n{read}")
 
 

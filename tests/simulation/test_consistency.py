@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -59,8 +60,9 @@ class Story:
         # These few entries take seconds to hand off, and overflow the hints, only under tight limits.
         self.world.handoff_bytes_per_second = random.choice((2_000, 1 << 20))
         max_hint_bytes = random.choice((500, 1 << 20, 1 << 20))
-        for number in range(max(NODES[seed % len(NODES)], kind.min_nodes)):
+        for number in range(min(max(NODES[seed % len(NODES)], kind.min_nodes), kind.max_nodes)):
             self.world.start(f"n{number + 1}").node.replicator.hints._max_bytes = max_hint_bytes
+        self._lost_sides: list[tuple[float, float, list[str]]] = []
         self._nemesis = Nemesis(self.world, Random(random.random()))
         self._workload = kind.workload(self.world, Random(random.random()))
 
@@ -94,12 +96,16 @@ class Story:
         await self._together(faults, *events)
 
     async def split(self) -> None:
-        """A partition that lasts until each side has declared the other dead, beside other faults."""
-        seconds = self._random.uniform(10, 16)
+        """A partition in which each side declares the other dead, and may serve, beside other faults."""
+        seconds = self._random.uniform(10, 16 if self._kind.is_strict else 26)
         partition = asyncio.create_task(self._nemesis.partition(seconds, may_halve=True))
         await asyncio.sleep(self._random.uniform(0, seconds))
         await self._together(self._nemesis.join if self._random.random() < 0.3 else self.links)
         await partition
+
+    async def short_split(self) -> None:
+        """A partition that ends before a side without a majority serves everything."""
+        await self._nemesis.partition(self._random.uniform(1, 14), may_halve=True)
 
     async def lost_side(self) -> None:
         """A partition, one of whose sides crashes shortly before it heals."""
@@ -109,6 +115,7 @@ class Story:
         await asyncio.sleep(seconds - 0.1)
         minority = {node.node_id for node in self._nemesis.victims}
         lost = sorted(self._random.choice((minority, nodes.keys() - minority)))
+        self._lost_sides.append((now() - seconds, now(), lost))
         for node_id in lost:
             self.world.crash(node_id)
         await partition
@@ -212,10 +219,18 @@ class Story:
                 found.append(violation)
         return found
 
+    def _is_lost(self, write: Call) -> bool:
+        """Whether a write was acknowledged during a partition, by a side that was lost."""
+        node_id = re.findall(r"n\d+", write.route)[0]
+        return any(
+            start <= write.ended and write.began <= end and node_id in side
+            for start, end, side in self._lost_sides
+        )
+
     def _check(self, key: str, calls: list[Call]) -> None:
         if key in CACHED:
-            check_no_resurrection(key, calls, self._nemesis.excused)
-            if self._kind.is_exact:
+            check_no_resurrection(key, calls, self._nemesis.excused, self._is_lost)
+            if self._kind.is_exact and self._kind.max_nodes > 2:  # Each half loads for itself.
                 check_one_loader(key, calls)
         elif self._kind.is_strict:
             check_linearizable(key, calls)
@@ -227,11 +242,12 @@ class Story:
 class Kind:
     round: Callable[[Story], Awaitable[None]]
     is_exact: bool = True
-    """Whether read-modify-write must be exact. That needs three nodes, no evictions and no forks."""
+    """Whether read-modify-write must be exact. That needs no evictions and no forks."""
     is_strict: bool = False
     journal: JournalMode = JournalMode.NONE
     max_bytes: int = 1 << 20
     min_nodes: int = 3
+    max_nodes: int = max(NODES)
     workload: type[Workload] = Workload
 
 
@@ -242,6 +258,8 @@ KINDS = {
     "evictions": Kind(Story.ring, is_exact=False, min_nodes=2, max_bytes=3_000),
     "overlap": Kind(Story.overlap, is_exact=False, min_nodes=2),
     "split": Kind(Story.split, is_exact=False, min_nodes=2),
+    "short-split": Kind(Story.short_split, max_nodes=3),
+    "short-halves": Kind(Story.short_split, max_nodes=2),
     "lost-side": Kind(Story.lost_side, is_exact=False, min_nodes=2),
     "strict-split": Kind(Story.split, is_strict=True),
     "strict": Kind(Story.overlap, is_strict=True),

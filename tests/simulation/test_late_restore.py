@@ -167,7 +167,9 @@ def test_a_write_counts_that_one_owner_has_missed_and_the_other_evicted(
         owner = world.nodes["n1"].node
         # As if the copies had been lost, and the hints dropped.
         for key in KEYS[:HALF]:
+            owner.replicator.forked.edited(key)
             owner.shard.apply(Set(key, b"new"))
+            owner.replicator.forked.replaced(key, owner.now_ms())
         evict(world, KEYS[:HALF])
         await never_old(world, KEYS[:HALF])
         assert await read(world.nodes["n2"], KEYS[HALF:]) == [OLD] * HALF

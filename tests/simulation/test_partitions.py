@@ -73,28 +73,6 @@ async def heal(world: World) -> None:
     await asyncio.sleep(5)
 
 
-@pytest.mark.parametrize("restarts", [False, True])
-def test_a_minority_refuses_and_drops_its_entries_if_the_majority_then_crashes(restarts: bool) -> None:
-    async def story(world: World) -> None:
-        key = key_of(world, "n1", "n2")
-        await call(world, "n1", Set(key, b"old"))
-        isolate(world, "n1")
-        await call(world, "n2", Delete(key))
-        with pytest.raises(TimeoutError):
-            await call(world, "n1", Delete(key))
-        for node_id in ("n2", "n3"):
-            world.crash(node_id)
-            if restarts:
-                world.start(node_id)
-        if not restarts:  # Closed ports do not tell these crashes from a firewall.
-            survivor = world.nodes["n1"]
-            assert await survivor.spawn(survivor.node.agreement.forget(("n2", "n3")))
-        await heal(world)
-        assert not (await call(world, "n1", Get(key))).value
-
-    simulate(3, story)
-
-
 def test_a_lease_survives_a_stall_of_its_only_holder() -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n2")

@@ -199,7 +199,6 @@ def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
     async def story(world: World) -> None:
         await write(world, KEYS, b"old")
         await snapshot_all(world)
-        world.disks.restores_after_crash = True
         *others, first, second = crash_all(world)
         await start_all(world, [first, second], pause=0)
         await world.until_whole(30)
@@ -217,13 +216,11 @@ def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
                     await asyncio.sleep(0.001)
                 assert not any(compress(await read(node), gone))
         await world.until_whole(30)
-        # The cluster went on without the late nodes, so it cannot trust the entries that only they had.
-        kept = [
-            not is_gone and not set(via.ring.owners(key, 2)) <= set(others)
-            for key, is_gone in zip(KEYS, gone, strict=True)
-        ]
+        # The first two may have become a majority before the last node was back with its entries.
         for node in world.nodes.values():
-            assert await read(node) == [b"old" if is_kept else None for is_kept in kept]
+            for key, is_gone, value in zip(KEYS, gone, await read(node), strict=True):
+                may_miss = when_settled and set(via.ring.owners(key, 2)) <= set(others)
+                assert value == (None if is_gone else b"old") or (may_miss and value is None)
 
     simulate(seed, 4, story)
 
@@ -479,18 +476,18 @@ def test_snapshots_without_a_vote_are_restored_on_all_nodes(pause: float) -> Non
     simulate(0, 3, story)
 
 
-def test_snapshots_do_not_count_if_a_node_has_kept_running_behind_a_partition() -> None:
+def test_a_survivors_writes_replace_the_snapshots_of_a_majority_that_restarted_apart() -> None:
     async def story(world: World) -> None:
         await write(world, KEYS, b"old")
         await snapshot_all(world)
-        await write(world, KEYS, b"new")
-        world.has_complete_seeds = False
         for name in ("n2", "n3"):
             world.crash(name)
+        await asyncio.sleep(3)
+        await write(world, KEYS, b"new")
+        for name in ("n2", "n3"):
             world.start(name)
         isolate(world, "n1")
         await asyncio.sleep(55)
-        assert b"old" not in await read(world.nodes["n2"])
         await heal(world)
         assert b"old" not in await read(world.nodes["n2"])
 

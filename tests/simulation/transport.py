@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from cacheservice.node.cluster.configuration import Message, Status
+from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Operation, Result
@@ -153,9 +154,11 @@ class DirectTransport:
 
         await self._ask(node_id, timeout_ms, take_over)
 
-    async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+    async def offer(
+        self, node_id: str, changes: Sequence[Change], *, kind: OfferKind, timeout_ms: int
+    ) -> None:
         await self._call(
-            node_id, timeout_ms, lambda node: node.accept_offers(changes, adds=adds, timeout_ms=timeout_ms)
+            node_id, timeout_ms, lambda node: node.accept_offers(changes, kind=kind, timeout_ms=timeout_ms)
         )
 
     async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:

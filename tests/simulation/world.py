@@ -29,8 +29,14 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
-from cacheservice.node.cluster.configuration import Configuration, Evidence, Lifeline, Message, Status
-from cacheservice.node.cluster.joining import evidence_to_enter, missing_pods
+from cacheservice.node.cluster.configuration import Configuration, Lifeline, Message, Status
+from cacheservice.node.cluster.joining import (
+    SEED_WAIT_MS,
+    awaits_closed_ports,
+    knows_cluster,
+    missing_pods,
+    needs_all_seeds,
+)
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
@@ -126,7 +132,10 @@ class SimNode(DirectTransport):
         store = Store(world.max_bytes)
         self.node = TracedNode(
             NodeConfig(
-                node_id, handoff_bytes_per_second=world.handoff_bytes_per_second, regions=world.regions_config
+                node_id,
+                world.min_members,
+                handoff_bytes_per_second=world.handoff_bytes_per_second,
+                regions=world.regions_config,
             ),
             Shard(
                 node_id,
@@ -291,7 +300,7 @@ class SimNode(DirectTransport):
             not self.core.has_joined and asyncio.get_running_loop().time() - started < self.world.join_seconds
         ):
             await asyncio.sleep(0.01)
-        await self._await_seeds()
+        await self._await_seeds(started + SEED_WAIT_MS / 1_000)
         while self.core.rival is not None:
             await asyncio.sleep(0.01)
         done = await self.world.disks.restore(self.node, self.clock, lambda: self.core.members)
@@ -301,30 +310,32 @@ class SimNode(DirectTransport):
         if late is not None:
             self._reading = late, self.spawn(late.run())
         if self.world.disks.are_there:
-            await self._await_seeds()
+            await self._await_seeds(0)
         self.is_open = True
         self.handle(Enter())
 
-    async def _await_seeds(self) -> None:
+    async def _await_seeds(self, patient_until: float) -> None:
         """What server/founding.py does."""
         while self.world.has_complete_seeds:
             members = (member.node_id for member in self.core.members if member.is_reachable)
             statuses = await self.node.agreement.statuses(members)
-            evidence = evidence_to_enter(self.node_id, statuses)
-            missing = evidence and await self._missing_seeds(statuses, evidence, or_running=False)
-            if not (missing or missing_pods(self.world.initial_pods, statuses, statuses, evidence)):
+            own, is_patient = statuses[self.node_id], asyncio.get_running_loop().time() < patient_until
+            if knows_cluster(statuses) or not (needs_all_seeds(own) or is_patient):
+                return
+            missing = await self._missing_seeds(statuses, awaits_closed_ports(own), or_running=False)
+            if not (missing or missing_pods(self.world.initial_pods, statuses, own)):
                 return
             await asyncio.sleep(1)
 
     async def _missing_seeds(
-        self, node_ids: Collection[str], evidence: Evidence, *, or_running: bool = True
+        self, node_ids: Collection[str], or_closed: bool, *, or_running: bool = True
     ) -> list[str]:
         async def is_missing(address: str) -> bool:
             try:
                 await self.world.network.call(self.address, address, 1_000, lambda _: asyncio.sleep(0))
             except PeerUnreachable as failure:
-                return evidence is Evidence.RESPONSE or not failure.is_refused
-            return evidence is Evidence.RESPONSE or or_running
+                return or_closed or not failure.is_refused
+            return or_closed or or_running
 
         seeds = self.world.seeds if self.world.has_complete_seeds else {}
         asked = [address for node_id, address in seeds.items() if node_id not in node_ids]
@@ -397,6 +408,7 @@ class World:
     regions_config: RegionsConfig | None = None
     region_transport: RegionTransport | None = None
     uptime_ms = 0
+    min_members = 0
     join_seconds = JOIN_SECONDS
     initial_pods: tuple[str, ...] = ()
 

@@ -21,15 +21,20 @@ from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.configuration import (
     Configuration,
-    Evidence,
     Lifeline,
     Message,
     Progress,
+    Recovered,
     Status,
     Step,
     Vote,
 )
-from cacheservice.node.cluster.joining import evidence_needed, has_durable_majority, missing_pods
+from cacheservice.node.cluster.joining import (
+    awaits_closed_ports,
+    knows_cluster,
+    missing_pods,
+    needs_all_seeds,
+)
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.succession import (
@@ -53,12 +58,16 @@ STALL_MS = 100
 """Delay of a timer from which a node takes it that its own process has stood still."""
 OVERDUE_MS = 15_000
 """Time after which an excluded node's keys get new owners, although gossip has not declared it dead."""
+RESTART_MS = 2_000
+"""The same for the last holders of a key, if they have ended and have disks. All nodes may be restarting."""
+PATIENCE_MS = 15_000
+"""Time for which clients must reach a side without a majority before it serves all default keys."""
 STAGGER_MS = 3
 """Delay of a proposal for each node with a lower id, so that proposers rarely compete."""
 SAVE_MS = 1_000
 """Time that the disk has to store a vote."""
 QUORUM_RETRY_TICKS = 8
-"""Heartbeats between two attempts to regain the quorum of journaled or strict keys."""
+"""Heartbeats between two attempts to regain the quorum of journaled or strict keys, or missing seeds."""
 PROPOSER_BITS = 20
 """Number of low bits of a term that tell proposers apart. The other bits count the terms."""
 _INFINITE_MS = 1 << 61
@@ -106,8 +115,10 @@ class Agreement:
         self.disk = process if storage is None else storage.disk
         self.on_vote: Callable[[], None] = lambda: None
         """Called when the result of `has_gone_on_without` may have changed."""
-        self.missing_seeds: Callable[[Collection[str], Evidence], Awaitable[list[str]]] = _no_seeds
-        """Given the nodes that have responded, returns the seeds that fail to give the evidence."""
+        self.missing_seeds: Callable[[Collection[str], bool], Awaitable[list[str]]] = _no_seeds
+        """Returns the seeds that are none of the given nodes; those with closed ports only if asked to."""
+        self.silent_seeds: list[str] = []
+        """The seeds and pods that the cluster has lacked since it was founded."""
         self.initial_pods: tuple[str, ...] = ()
         """The nodes that a starting cluster waits for even if the seeds omit them; see joining.py."""
         self.unreachable = peers.unreachable
@@ -118,11 +129,8 @@ class Agreement:
         """False if the last attempt to change the configuration found too few nodes."""
         self.terms = 0
         """Number of configurations that this process has adopted."""
-        self.restored = 0
-        """See `Status.restored`. Recovery sets it and the next three before the node enters the ring."""
-        self.has_journal_gap = False
-        self.trusts_snapshot = False
-        self.uncertain_ms = 0
+        self.recovered = Recovered()
+        """Recovery sets it before the node enters the ring."""
         self._node_id = peers.node_id
         self._storage = storage
         self._shard = shard
@@ -151,6 +159,9 @@ class Agreement:
         """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
         self._lifelines: dict[tuple[str, int], Lifeline] = {}
         self._has_retired = False
+        self._clients_seen: tuple[int, int] | None = None
+        """When clients first and last reached this node since it lost its majority."""
+        self._has_met_seeds = False
         self._pings: dict[str, asyncio.Task[Status | None]] = {}
         self._tasks: set[asyncio.Future[Any]] = set()
         self._needs_review = asyncio.Event()
@@ -179,6 +190,7 @@ class Agreement:
     def record_lifeline(self, lifeline: Lifeline) -> None:
         """Records a message on the lifeline to another node, or the lifeline's end."""
         self._lifelines[lifeline.node_id, lifeline.disk] = lifeline
+        self.reconsider()
 
     def has_gone_on_without(self, node_id: str, process: int) -> bool:
         """Whether this node's accepted or committed term has excluded another node's process."""
@@ -193,6 +205,12 @@ class Agreement:
     def waits_to_leave(self) -> bool:
         """Whether this node is stopping, but no handoff of its keys has begun."""
         return self._place() is None and self._place_in(self._ownership.configuration.target) is not None
+
+    def patience_left_ms(self) -> int | None:
+        """Returns the time until this node serves without a majority; None while no client waits for that."""
+        if self._clients_seen is None:
+            return None
+        return max(0, self._clients_seen[0] + PATIENCE_MS - self._clock.now_ms())
 
     async def changed(self, timeout_ms: int) -> None:
         """Waits, for a client's request, until a term begins, the lease is renewed or a proposal fails."""
@@ -271,11 +289,10 @@ class Agreement:
                 for each in self._lifelines.values()
                 if each.has_ended or each.node_id in self.unreachable
             ),
-            self.restored,
-            self.has_journal_gap,
+            self.recovered.restored,
+            self.recovered.has_journal_gap,
             self._replication.progress(),
-            trusts_snapshot=self.trusts_snapshot,
-            uncertain_ms=self.uncertain_ms,
+            uncertain_ms=self.recovered.uncertain_ms,
             is_new=not self._ownership.served_under.joined(self._node_id, self.process),
             guarantees_digest=self._guarantees_digest,
             completions_lost_ms=self._shard.completions.lost_ms(self._clock.now_ms()),
@@ -326,10 +343,12 @@ class Agreement:
         ownership.adopt(configuration, joined)
         self.on_vote()
         if joined and configuration.has_all_quorums:
-            self.has_journal_gap = False  # The configuration has recorded it.
+            self.recovered = self.recovered._replace(has_journal_gap=False)  # The term has recorded it.
+        if configuration.volatile.majority_term:
+            self.silent_seeds = []
         ownership.lease_until = 0
         self._renew_lease(_INFINITE_MS if len(configuration.members) == 1 else self._promised_at)
-        _log_change(before, configuration, self.initial_pods)
+        _log_change(before, configuration)
         self._replication.term_began(before, is_unbroken=is_unbroken)
         if joined:
             ownership.served_under = configuration
@@ -356,6 +375,7 @@ class Agreement:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._review_on_demand())
+                group.create_task(self._meet_seeds())
                 for tick in count():
                     self._tick(tick)
                     await asyncio.sleep(HEARTBEAT_MS / 1_000)
@@ -368,6 +388,7 @@ class Agreement:
         if now - self._ticked_at > HEARTBEAT_MS + STALL_MS:
             self._stalled_until = now
         self._ticked_at = now
+        self._note_clients(now)
         known, members = self._known_nodes(), self._ownership.configuration.members
         for node_id in self.unreachable.keys() - known:
             del self.unreachable[node_id]
@@ -385,11 +406,34 @@ class Agreement:
             if known - members - self.unreachable.keys() or self._ownership.configuration.may_be_split:
                 self._needs_review.set()
             self.reconsider()
-        # A placement may lack its quorum only because disks were slow or full. Their recovery is no event.
-        if tick % QUORUM_RETRY_TICKS == 0 and not self._ownership.configuration.has_all_quorums:
+        # It is no event when slow or full disks recover their quorum, or the last unsent change leaves.
+        current = self._ownership.configuration
+        if tick % QUORUM_RETRY_TICKS == 0 and (current.has_unsent or not current.has_all_quorums):
             if not (self._is_vote_saved or self._is_disk_stuck()):
                 self._keep(asyncio.create_task(self._save()))
             self._needs_review.set()
+
+    def _note_clients(self, now: int) -> None:
+        ownership = self._ownership
+        if self.has_quorum and not (ownership.term and ownership.configuration.volatile.is_minority):
+            self._clients_seen = None
+        elif ownership.has_clients:
+            self._clients_seen = (self._clients_seen or (now,))[0], now
+        ownership.has_clients = False
+
+    async def _meet_seeds(self) -> None:
+        """Returns once the cluster has had a majority. The check may be slow, so no proposal waits for it."""
+        ownership = self._ownership
+        while not (ownership.joined and ownership.configuration.volatile.majority_term):
+            if ownership.joined:
+                await self._check_seeds(ownership.configuration.members)
+            await asyncio.sleep(QUORUM_RETRY_TICKS * HEARTBEAT_MS / 1_000)
+
+    async def _check_seeds(self, node_ids: Collection[str]) -> None:
+        own = self._status(-1)
+        silent = await self.missing_seeds(node_ids, awaits_closed_ports(own))
+        self.silent_seeds = silent or missing_pods(self.initial_pods, node_ids, own)
+        self._has_met_seeds = not self.silent_seeds
 
     def _known_nodes(self) -> set[str]:
         """Returns the other nodes that hold keys or have a vote."""
@@ -482,7 +526,11 @@ class Agreement:
         _, theirs, is_committed = status.vote
         if is_committed:
             self._commit(theirs.term)
-            if theirs.supersedes(self._ownership.configuration):
+            current = self._ownership.configuration
+            # The saved vote of a restarted node does not depose a minority; see `Survey.latest`.
+            if theirs.supersedes(current) and not (
+                status.is_new and current.may_be_split and self._ownership.joined
+            ):
                 self._adopt(theirs)
         members = self._ownership.configuration.members
         if self._is_in_term(node_id, status) and members.isdisjoint(self.unreachable):
@@ -504,6 +552,7 @@ class Agreement:
         return (
             current.term != self._vote.promised
             or current.term == self._ended_term
+            or (progress.has_unsent and not current.has_unsent)
             or place != self._place_in(current.target)
             or not current.members.isdisjoint(self.unreachable)
             or not current.members.isdisjoint(self._peers.view.left)
@@ -515,8 +564,24 @@ class Agreement:
         return self._peers.view.dead | self._peers.view.left
 
     def _overdue(self) -> frozenset[str]:
-        cutoff = self._clock.now_ms() - OVERDUE_MS
-        return frozenset(node_id for node_id, since in self._excluded_since.items() if since <= cutoff)
+        """Returns the excluded nodes that are no longer waited for."""
+        current, now = self._ownership.configuration, self._clock.now_ms()
+        overdue = {each for each, since in self._excluded_since.items() if now - since >= OVERDUE_MS}
+        if self._is_needed():
+            overdue |= self.unreachable.keys()
+        ended = {
+            node_id
+            for node_id, since in self._excluded_since.items()
+            for process, disk, *_ in [current.seats[node_id]]
+            if self.unreachable.get(node_id) and (disk == process or now - since >= RESTART_MS)
+            if (lifeline := self._lifelines.get((node_id, disk))) and lifeline.has_ended and process
+        }
+        if ended:  # Their volatile entries have ended with them.
+            overdue |= ended & current.volatile.awaited(current.seats)
+        return frozenset(overdue)
+
+    def _is_needed(self) -> bool:
+        return self._clients_seen is not None and self._clients_seen[1] >= self._clients_seen[0] + PATIENCE_MS
 
     async def _review_on_demand(self) -> None:
         while True:
@@ -578,7 +643,8 @@ class Agreement:
         )
         statuses = _responses(asked, await asyncio.gather(*calls))
         statuses[self._node_id] = self._status(-1)
-        missing = Evidence.NONE if forgotten else await self._check_seeds(statuses)
+        if not knows_cluster(statuses):
+            await self._prepare_founding(statuses)
         closed = {each for each, is_closed in self.unreachable.items() if is_closed}
         starting = {each for each, status in statuses.items() if not (status.place or status.is_leaving)}
         ended = Survey(statuses).ended() - statuses.keys()
@@ -586,41 +652,34 @@ class Agreement:
         # A firewall can feign a closed port, and a proxy the end of a lifeline, so it takes both.
         stopped = frozenset(starting | ended & (closed | self._peers.view.left))
         dead = self._dead() - alive
-        founder = next(iter(self.initial_pods), "")
         overdue = self._overdue().union(
             each
             for each, status in statuses.items()
             if status.is_leaving and status.progress.has_failing_disk
         )
-        return Survey(statuses, alive, dead, overdue, forgotten, stopped, missing, founder)
+        return Survey(
+            statuses,
+            alive,
+            dead,
+            overdue,
+            forgotten,
+            stopped,
+            self._is_needed(),
+            lacks_seeds=not self._has_met_seeds,
+            min_members=self._ownership.min_members,
+        )
 
-    async def _check_seeds(self, statuses: dict[str, Status]) -> Evidence:
-        """Returns the next `Configuration.missing_evidence`; see joining.py.
-
-        Changes `statuses`, so that new processes which cannot be admitted count as still starting.
-        """
-
-        def entering() -> list[str]:
-            return [each for each, status in statuses.items() if status.is_new and status.place]
-
-        def needed() -> Evidence:
-            owed = Survey(statuses).latest().missing_evidence
-            return max((evidence_needed(each, statuses) for each in entering()), default=owed)
-
-        if not needed():
-            return Evidence.NONE
+    async def _prepare_founding(self, statuses: dict[str, Status]) -> None:
+        """Checks the seeds. Changes `statuses`, so that nodes which need all count as still starting."""
         if unasked := self._peers.view.starting - statuses.keys() - self.unreachable.keys():
             statuses |= await self.statuses(unasked)
-        evidence = needed()
-        participants = choose_participants(Survey(statuses), self._node_id)
-        if missing_pods(self.initial_pods, participants, statuses, evidence):
-            evidence = Evidence.RESPONSE
-        elif not (evidence and await self.missing_seeds(statuses, evidence)):
-            return Evidence.NONE
-        if has_durable_majority(statuses):
-            return evidence
-        statuses |= {each: replace(statuses[each], place=None) for each in entering()}
-        return Survey(statuses).latest().missing_evidence
+        if not knows_cluster(statuses):
+            starting = {each for each, status in statuses.items() if not status.place}
+            is_durable = any(map(needs_all_seeds, statuses.values()))
+            participants = choose_participants(Survey(statuses), self._node_id)
+            await self._check_seeds(participants | (starting - set(self.initial_pods if is_durable else ())))
+            if is_durable and self.silent_seeds:
+                statuses |= {each: replace(status, place=None) for each, status in statuses.items()}
 
     async def _propose(self, survey: Survey, participants: frozenset[str], ballot: int) -> bool:
         """Runs both phases. Each needs all participants, because they will hold each other's writes."""
@@ -633,10 +692,8 @@ class Agreement:
         ):
             return False
         promised = replace(survey, statuses={**survey.statuses, **promises})
-        if promised.latest().term != survey.latest().term and (
-            promised.latest().missing_evidence or self._choose(promised, ballot) != participants
-        ):
-            return False  # Another proposer was faster, and may have excluded a participant or missed a seed.
+        if promised.latest().term != survey.latest().term and self._choose(promised, ballot) != participants:
+            return False  # Another proposer was faster, and may have excluded a participant.
         proposal = successor(promised, participants, ballot)
         if proposal is None:
             return False
@@ -660,7 +717,7 @@ class Agreement:
         )
 
 
-async def _no_seeds(_node_ids: Collection[str], _evidence: Evidence) -> list[str]:
+async def _no_seeds(_node_ids: Collection[str], _or_closed: bool) -> list[str]:
     return []
 
 
@@ -674,7 +731,7 @@ def _long_awaited(configuration: Configuration) -> list[str]:
     return [node_id for node_id in configuration.awaited() if node_id not in excluded]
 
 
-def _log_change(before: Configuration, after: Configuration, initial_pods: tuple[str, ...]) -> None:
+def _log_change(before: Configuration, after: Configuration) -> None:
     awaited, were_awaited = _long_awaited(after), _long_awaited(before)
     if restarted := after.members.intersection(awaited) - before.members.intersection(were_awaited):
         _log.warning(
@@ -688,16 +745,14 @@ def _log_change(before: Configuration, after: Configuration, initial_pods: tuple
             ", ".join(awaited),
             " ".join(awaited),
         )
-    if after.missing_evidence and not before.missing_evidence:
-        _log.warning(
-            "only journaled and strict keys can be written until %s respond. If a node is gone "
-            "for good, run `cacheservice forget` with its id, and remove it from seeds",
-            " and ".join([*(each for each in initial_pods[:1] if each not in after.members), "all seeds"]),
-        )
+    unheard = before.volatile.absent_voters(after.seats) if before.term and not before.may_be_split else set()
     if not after.volatile.disks and (not before.term or before.volatile.disks):
+        _log.warning("dropping any entries of default keys: no node has an up-to-date copy of them")
+    elif unheard and 2 * len(unheard) >= len(before.volatile.voters[-1]):
         _log.warning(
-            'dropping any entries without journal = "write" or strict consistency: a node that is missing, '
-            "or has lost its data, may have replaced them (docs/consistency.md#preconditions-of-promise-1)"
+            "keeping the entries of default keys, although some may be outdated: %s may have changed them "
+            "(docs/consistency.md#without-a-majority)",
+            ", ".join(sorted(unheard)),
         )
     if before.members != after.members:
         excluded = ", ".join(sorted(after.seats.keys() - after.members))

@@ -18,7 +18,7 @@ from cacheservice.ring import Ring, RingMember, shared_ring
 MIN_STRICT_COPIES = 3
 MAX_STRICT_COPIES = 5
 SEPARATELY_FOUNDED = 1
-"""The result of `Placement.diverged_at` for two clusters that have no common history."""
+"""The result of `Placement.diverged_at` for a cluster with another history, and no list of its writes."""
 INCOMPLETE = 1
 """`Status.restored` for files that lack entries, or that the cluster has gone on without."""
 FINAL = 1 << 60
@@ -30,14 +30,6 @@ MAX_HOLDERS = 4_096
 
 Voters: TypeAlias = frozenset[tuple[str, int]]
 """The nodes among which a majority is counted, each as (node id, `Seat.disk`)."""
-
-
-class Evidence(IntEnum):
-    """What the nodes need from each seed to admit a new process; see joining.py."""
-
-    NONE = 0
-    RESPONSE_OR_CLOSED_PORT = 1
-    RESPONSE = 2
 
 
 class Seat(NamedTuple):
@@ -60,7 +52,10 @@ class Placement:
     term: int
     """The last term in which the placement had its quorum. In later terms, its keys are refused."""
     majority_term: int
-    """The last term in which that quorum was a majority. It decides between the sides of a partition."""
+    """The last term in which that quorum was a majority. It decides between the sides of a partition.
+
+    0 while a cluster that was founded without some of its seeds still lacks them.
+    """
     forks: tuple[int, ...]
     """The versions at which the cluster was founded, and later went on without a majority; oldest first."""
     voters: tuple[Voters, ...]
@@ -78,11 +73,9 @@ class Placement:
     ranks_after_hints: Mapping[str, int]
     """The ranks that apply once all hints are delivered."""
     is_contested: bool = False
-    """Whether the members are exactly half of the live voters, so that the other half may be serving too."""
+    """Whether the quorum is `Quorum.HALF`, so that only reads and plain writes are served."""
     forked_after: int = 0
     """The `majority_term` at the time of the last fork."""
-    rivals: Voters = frozenset()
-    """Absent voters that may be serving separately. If one is lost, nobody can list the keys it wrote."""
     holders: Voters = frozenset()
     """Each (node id, disk) that has been a member since the last completed handoff, and is not forgotten.
 
@@ -160,7 +153,7 @@ class Placement:
     def diverged_at(self, winner: Placement) -> int:
         """Returns the version from which `winner` lacks the writes under this placement; 0 if it has all."""
         if self.forks[0] != winner.forks[0]:
-            return SEPARATELY_FOUNDED
+            return SEPARATELY_FOUNDED if self.majority_term else self.forks[0]
         forgotten = winner.forks[1] if len(winner.forks) == MAX_FORKS else 0
         return next((fork for fork in self.forks if fork > forgotten and fork not in winner.forks), 0)
 
@@ -188,8 +181,13 @@ class Configuration:
     """Completion records that are older than their retention period minus this time may be missing."""
     lost_in: int = 0
     """The latest term in which lost entries were given up, or all nodes had restarted; 0 if there is none."""
-    missing_evidence: Evidence = Evidence.NONE
-    """Volatile keys are read-only until the seeds give it: members were admitted for the other keys' sake."""
+    listed_since: int = 0
+    """The `first_version` of the term since which the members list the default keys that they write, or 0.
+
+    They do so from the loss of their majority until it is back, and the handoff after that has ended.
+    """
+    has_unsent: bool = False
+    """Whether a node has reported `Progress.has_unsent`. It outlasts the loss of that node."""
 
     @property
     def history(self) -> tuple[int, int]:
@@ -208,10 +206,8 @@ class Configuration:
 
     @property
     def may_be_split(self) -> bool:
-        """Whether absent nodes may be serving separately."""
-        return bool(
-            self.term and (self.volatile.rivals or self.volatile.is_contested or self.missing_evidence)
-        )
+        """Whether absent nodes may be serving separately, or their writes may not be merged yet."""
+        return self.listed_since > 0
 
     @property
     def has_all_quorums(self) -> bool:
@@ -251,13 +247,14 @@ class Configuration:
         """Whether all members of an earlier configuration are members now, and none has restarted."""
         return all(self.joined(each, before.seats[each].process) for each in before.members)
 
-    def unheard(self) -> list[str]:
-        """Returns the rivals that are expected back after a restart of all members.
-
-        They may have replaced any restored entry, so volatile keys are refused meanwhile.
-        """
-        rivals = dict(self.volatile.rivals)
-        return [node_id for node_id, seat in self.seats.items() if node_id in rivals and not seat.process]
+    def wants_copies_of(self, other: Configuration) -> bool:
+        """Whether the members have listed all their writes since the last majority that `other` has seen."""
+        return (
+            self.may_be_split
+            and other.term > 0
+            and other.volatile.forks[0] == self.volatile.forks[0]
+            and other.volatile.majority_term == self.volatile.forked_after
+        )
 
     def awaited(self) -> list[str]:
         """Returns the nodes for whose entries or votes durable or strict keys are refused."""
@@ -276,8 +273,6 @@ class Configuration:
 
     def refuses_keys(self, guarantee: Guarantee) -> bool:
         """Whether keys are unavailable, because they lack their quorum or their holders are away."""
-        if guarantee is Guarantee.VOLATILE and self.term and (self.missing_evidence or self.unheard()):
-            return True
         return not self.has_quorum(guarantee) or bool(self.placements[guarantee].awaited(self.seats))
 
     def missing_holders(self) -> set[str]:
@@ -337,6 +332,14 @@ class Lifeline(NamedTuple):
     """Whether the node's process has closed the connection, so that `has_gone_on` is final."""
 
 
+class Recovered(NamedTuple):
+    """What a node has found in its files at its start. `Status` describes the fields."""
+
+    restored: int = 0
+    has_journal_gap: bool = False
+    uncertain_ms: int = 0
+
+
 class Progress(NamedTuple):
     """How far a node is with bringing other nodes up to date."""
 
@@ -350,6 +353,8 @@ class Progress(NamedTuple):
     """Whether the node wrote more keys without a majority than it can remember."""
     has_failing_disk: bool = False
     """Whether the node asks to be excluded: its journal fails or is slow, and it has nothing to offer."""
+    has_unsent: bool = False
+    """Whether the node holds changes that should have left the cluster by now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,8 +388,6 @@ class Status:
     """Milliseconds for which the node may still lack the result of a retried write; 0 if it has all."""
     guarantees_digest: int = 0
     """A hash of each namespace's guarantee, by which nodes notice that their settings differ."""
-    trusts_snapshot: bool = False
-    """Whether an operator has asked for the node's snapshot, so that it counts without all voters."""
     uncertain_ms: int = 0
     """Downtime that the node has deducted from restored entries, and that only its wall clock measured."""
     is_new: bool = False

@@ -123,10 +123,7 @@ class Layout:
         holders.targets = [each for each in wanted if each in self._members]
         holders.owners = list(dict.fromkeys(present + holders.targets))
         holders.needs_hint = any(each in seats and each not in self._members for each in placed + wanted)
-        if is_volatile and (unheard := ", ".join(self._configuration.unheard())):
-            holders.in_sync = []
-            holders.refusal = f"nodes that may have changed it have not restarted yet ({unheard}){_RETRY}"
-        elif holders.in_sync:
+        if holders.in_sync:
             holders.primary = holders.in_sync[0]
         elif in_sync or not holders.targets:
             away = self._describe(in_sync or wanted)
@@ -154,6 +151,7 @@ class Layout:
 # Short, because a batch repeats its error for every key.
 _REMEDY: Final = "; bring the missing nodes back, or `cacheservice forget` them if gone for good"
 _RETRY: Final = "; retry, or check `cacheservice members`"
+_STATUS: Final = "; retry, or see `cacheservice status`"
 
 
 class Ownership:
@@ -177,12 +175,14 @@ class Ownership:
         """Whether the members lack a majority, so that other nodes may be writing the same keys."""
         self.is_contested = False
         """Whether the members are exactly half of the live voters, so that the other half may serve too."""
-        self.lacks_evidence = False
-        """Whether volatile keys are read-only; see `Configuration.missing_evidence`."""
+        self.has_too_few_members = min_members > 0
+        """Whether nothing is served, because there are fewer than `min_members` nodes."""
+        self.has_clients = False
+        """Set by each request, and cleared by each heartbeat."""
         self.needs_replication = False
         """False if a write concerns no node but its primary."""
         self._node_id = peers.node_id
-        self._min_members = min_members
+        self.min_members = min_members
         self._shard = shard
         self._clock = clock
         self._peers = peers
@@ -216,10 +216,17 @@ class Ownership:
         self.is_stable = configuration.is_stable and used.issubset(placements)
         self.is_minority = any(each.is_minority for each in placements.values())
         self.is_contested = configuration.volatile.is_contested
-        self.lacks_evidence = bool(configuration.missing_evidence)
+        self.count_members()
         has_replicas = ring.failure_domain_count > 1 and (ring.replication_factor > 1 or self._any_strict)
         self.needs_replication = has_replicas or self.is_minority or not self.is_stable
         self._shard.makes_deltas = self.needs_replication
+
+    def count_members(self) -> None:
+        """Updates `has_too_few_members`. Call it when the view has changed."""
+        self.has_too_few_members = self._counted_members() < self.min_members
+
+    def _counted_members(self) -> int:
+        return self._member_count if self.is_minority else len(self._peers.view.ring.members)
 
     def term_at(self, sent_at: int) -> int:
         """Returns the current term, or OUTDATED_TERM if keys have moved since `sent_at`, a `Clock.now_ms`."""
@@ -303,7 +310,9 @@ class Ownership:
 
     def may_read_locally(self, keys: Collection[str]) -> bool:
         """Whether this node may serve the keys, and none is strict, which replicas would have to confirm."""
-        return self.may_serve(keys) and not (self._any_strict and any(self.is_strict(key) for key in keys))
+        if self.has_too_few_members or not self.may_serve(keys):
+            return False
+        return not (self._any_strict and any(self.is_strict(key) for key in keys))
 
     def is_strict(self, key: str) -> bool:
         return self._any_strict and self._namespaces.of(key).is_strict
@@ -317,9 +326,11 @@ class Ownership:
                 if is_orphan and 0 < self._shard.version(key) < self.stale_below:
                     self._shard.discard(key)
 
-    def no_lease(self) -> NotReady:
+    def no_lease(self) -> CacheServiceError:
         """Returns the error for a request that this node cannot serve or route while it has no lease."""
-        return NotReady(f"no majority: {self._node_id} cannot reach most of the cluster{_REMEDY}")
+        if self.has_too_few_members:
+            return self._too_few_members()
+        return NotReady(f"no majority: {self._node_id} cannot reach most of the cluster{_STATUS}")
 
     def no_primary(self, key: str) -> NoOwnerReachable:
         """Returns the error for a key whose primary is unknown or unreachable."""
@@ -327,22 +338,17 @@ class Ownership:
         reason = holders.refusal or f"no node that holds it could be reached ({holders.primary}){_RETRY}"
         return NoOwnerReachable(f"{format_key(key)} is unavailable: {reason}")
 
-    def refusal(self, keys: Iterable[str] = ()) -> CacheServiceError | None:
-        """Returns the reason why this node refuses all writes, or those of one of the keys; or None."""
-        if self.lacks_evidence and any(
-            self._namespaces.of(key).guarantee is Guarantee.VOLATILE for key in keys
-        ):
-            return NoOwnerReachable(f"a seed does not respond, and may be serving separately{_REMEDY}")
-        members, required = len(self._peers.view.ring.members), self._min_members
-        if not members:
+    def refusal(self) -> CacheServiceError | None:
+        """Returns the reason why this node refuses all writes, or None."""
+        if not self._peers.view.ring.members:
             return NoOwnerReachable("all nodes are stopping")
-        if self.is_minority:
-            members = self._member_count
-        if members < required:
-            return TooFewMembers(
-                f"writes need {required} nodes in the ring (min_members), this node knows of {members}; "
-                "start more nodes, or lower min_members",
-                members=str(members),
-                min_members=str(required),
-            )
-        return None
+        return self._too_few_members() if self.has_too_few_members else None
+
+    def _too_few_members(self) -> TooFewMembers:
+        members = self._counted_members()
+        return TooFewMembers(
+            f"nothing is served with fewer than {self.min_members} nodes (min_members), and this node knows "
+            f"of {members}; start more nodes, or lower min_members",
+            members=str(members),
+            min_members=str(self.min_members),
+        )

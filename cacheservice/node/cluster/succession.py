@@ -1,16 +1,15 @@
 """Derives the next configuration from the nodes' statuses. A pure function; these are all of its rules:
 
-1. The members are nodes that can all reach each other. They need a majority of the previous voters, or must
-   not be outnumbered by voters that may still be running (`_quorum_of`). A majority leaves out the nodes
-   whose disks fail (`without_failing_disks`), if necessary after a handoff of their keys.
+1. The members are nodes that can all reach each other, and have a quorum of the previous voters (quorums.py).
+   A majority leaves out the nodes whose disks fail (`without_failing_disks`), if necessary after a handoff of
+   their keys.
 2. An owner that is not a member falls behind the members of its rank, because it misses their writes.
 3. Once all nodes are back and all hints are delivered, the earlier ranks apply again.
 4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
    it, the entries are placed by the target ring, and all ranks are equal.
-5. If writes may have been acknowledged that no member can list, all volatile entries are dropped: the nodes
-   that may have served separately (`_find_rivals`) are lost, or return without a list of their writes.
-   A voter whose disk is lost unheard may have written, unless a running node can rule that out.
-   Nodes that may have lost their votes do not write (joining.py, `_may_be_voted_out`).
+5. Volatile entries outlast the nodes that may have replaced them. If the sides of a partition meet, one wins
+   (`Survey.latest`), and the other offers its writes (replication/reconciliation.py). Only if both have had a
+   majority, so that neither has listed its writes, are all volatile entries dropped.
 6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
    another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
 
@@ -33,14 +32,13 @@ from cacheservice.node.cluster.configuration import (
     MIN_STRICT_COPIES,
     SEPARATELY_FOUNDED,
     Configuration,
-    Evidence,
-    Lifeline,
     Placement,
     Seat,
     Status,
     Voters,
     copies_in,
 )
+from cacheservice.node.cluster.quorums import QUORUMS, Quorum, Tally
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.ring import RingMember, shared_ring
 
@@ -61,16 +59,18 @@ class Survey:
     """Nodes whose disks an operator has given up."""
     stopped: frozenset[str] = frozenset()
     """Nodes that serve no clients: their processes have ended, or they are still starting."""
-    missing_evidence: Evidence = Evidence.NONE
-    """What the seeds have failed to give in this round."""
-    founder: str = ""
-    """The first initial pod, which takes part in every start; "" if there is none. See joining.py."""
+    is_needed: bool = False
+    """Whether clients have kept reaching the proposer for PATIENCE_MS, during which it had no majority."""
+    lacks_seeds: bool = False
+    """Whether seeds are missing; see joining.py. It matters only until the cluster has had a majority."""
+    min_members: int = 0
+    """Fewer participants go on only as a majority."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
 
-        A cluster on a single machine yields to an earlier one with durable keys, however: a node with an
-        empty folder may have founded it while the others were away.
+        But a cluster yields to an earlier one if it was founded without its seeds. So does one on a single
+        machine, if the earlier one has durable keys: a node with an empty folder may have founded it.
         """
         entries: Counter[int] = Counter()
         votes = [status.vote for status in self.statuses.values() if status.vote.accepted.term]
@@ -86,6 +86,7 @@ class Survey:
         ranked = [
             (
                 Guarantee.STRICT in vote.accepted.placements,
+                vote.accepted.volatile.majority_term > 0 or founded == min(entries),
                 founded <= min(durable, default=founded)
                 or shared_ring(vote.accepted.target).failure_domain_count > 1,
                 entries[founded],
@@ -98,23 +99,18 @@ class Survey:
         return [vote.accepted for vote in votes if vote.accepted.volatile.forks[0] == -max(ranked)[-1]]
 
     def latest(self) -> Configuration:
-        """Returns the configuration that the next one must build on; the empty one in a new cluster."""
-        return max(self.accepted(), key=lambda each: each.volatile.precedence, default=Configuration())
+        """Returns the configuration that the next one must build on; the empty one in a new cluster.
 
-    def may_have_served_unseen(self) -> bool:
-        """Whether other pods may have served while the voters were down, judging by the saved votes."""
-        if not self.founder:
-            return False
-        latest, status = self.latest(), self.statuses.get(self.founder)
-        served = (each.vote.accepted for each in self.statuses.values() if each.vote.is_committed)
-        if any(each.term and each.volatile.forks[0] != latest.volatile.forks[0] for each in served):
-            return True  # The founder has lost a disk, and the cluster from before may have served since.
-        if self.founder in dict(latest.volatile.voters[-1]):
-            return False
-        if status is None or not status.vote.accepted.term:
-            return True
-        own = status.vote.accepted
-        return own.volatile.diverged_at(latest.volatile) > 0 or own.first_version > latest.first_version
+        That is the side with the most recent majority, unless that has restarted while a minority served.
+        """
+        accepted = sorted(self.accepted(), key=lambda each: each.volatile.precedence, reverse=True)
+        serving = next(filter(self._has_running_member, accepted), None)
+        if serving is not None and serving.volatile.is_minority:
+            return serving
+        return accepted[0] if accepted else Configuration()
+
+    def _has_running_member(self, configuration: Configuration) -> bool:
+        return any(configuration.joined(node_id, status.process) for node_id, status in self.statuses.items())
 
     def failing_minority(self, nodes: Collection[str]) -> set[str]:
         """Returns the nodes whose disks fail, if they are fewer than half and any keys need a disk."""
@@ -167,7 +163,7 @@ def without_failing_disks(survey: Survey, nodes: frozenset[str], term: int) -> f
     if not failing or any(survey.statuses[each].is_new for each in nodes):
         return nodes
     draft = successor(survey, nodes - failing, term)
-    if draft is None or draft.missing_evidence != survey.latest().missing_evidence:
+    if draft is None:
         return nodes
     can_serve = (
         all(placed.majority_term == term for placed in draft.placements.values())
@@ -190,18 +186,9 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
             guarantee: (placed.term == each.term, placed.is_minority, placed.is_contested, placed.voters[-1])
             for guarantee, placed in each.placements.items()
         }
-        return each.seats, each.volatile.rivals, each.handoff, each.is_moving, each.is_lagging, quorums
+        return each.seats, each.handoff, each.is_moving, each.is_lagging, each.has_unsent, quorums
 
-    return outline(before) == outline(after) and before.missing_evidence == after.missing_evidence
-
-
-class _Quorum(IntEnum):
-    NONE = 0
-    HALF = 1
-    """Exactly half of the voters that may be alive."""
-    SURVIVORS = 2
-    """The other voters have stopped, or seem dead and are no more than the participants."""
-    MAJORITY = 3
+    return outline(before) == outline(after)
 
 
 class _Standing(IntEnum):
@@ -236,38 +223,27 @@ class _Succession:
         """The participants that have not restarted since the last configuration."""
         self._is_cold = all(self._present[node_id].place is None for node_id in self._running)
         """Whether the whole cluster is restarting, so that snapshots are the best copies there are."""
-        trusts = [
-            each.trusts_snapshot for each in self._present.values() if each.restored or each.trusts_snapshot
-        ]
-        self._lacks_witness = not self._running and not (trusts and all(trusts))
-        """Whether all participants have been down, so that any other voter may have served without them."""
         self._failing = survey.failing_minority([each for each in participants if self._present[each].place])
         """Participants whose disks fail. They leave the ring, and are left out once their keys have moved."""
-        self._rivals: Voters = self._find_rivals() if last.term else frozenset()
 
     def configuration(self) -> Configuration | None:
         last, term = self._last, self._term
         if not last.term:
             return self._founding()
-        if self._may_be_voted_out() or (self._is_cold and any(map(self._is_about_to_enter, last.seats))):
+        if self._is_cold and any(map(self._is_about_to_enter, last.seats)):
             return None
         before = self._latest_placements()
         quorums = {guarantee: self._quorum(guarantee, placed) for guarantee, placed in before.items()}
         live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
         diverged = {node_id for node_id, status in self._present.items() if _has_diverged(status, live)}
-        is_outdated = self._is_any_rival_lost(quorums[Guarantee.VOLATILE]) or any(
-            _has_unlisted_writes(node_id, status, last.volatile) for node_id, status in self._present.items()
-        )
-        is_outdated |= self._lacks_witness and self._survey.may_have_served_unseen()
+        is_outdated = any(_has_unlisted_majority(*each, last.volatile) for each in self._present.items())
         unbroken = set() if is_outdated else self._running - diverged
         seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
         target = self._target(seats)
         if Guarantee.VOLATILE not in live or not target:
             return None
-        volatile = replace(live[Guarantee.VOLATILE], rivals=self._rivals)
-        live[Guarantee.VOLATILE] = (
-            replace(volatile, disks={}, rivals=frozenset()) if is_outdated else volatile
-        )
+        if is_outdated:
+            live[Guarantee.VOLATILE] = replace(live[Guarantee.VOLATILE], disks={})
         live = {guarantee: self._ranked(guarantee, placed, seats) for guarantee, placed in live.items()}
         is_restored = self._is_cold and any(
             self._present[each].restored for each in self._present.keys() - self._running
@@ -281,7 +257,6 @@ class _Succession:
             placements=live,
             completions_lost_ms=max(each.completions_lost_ms for each in self._present.values()),
             lost_in=term if is_restored else last.lost_in,
-            missing_evidence=self._survey.missing_evidence,
         )
         if diverged or self._needs_handoff(next_):
             live = {each: replace(placed, ranks_after_hints=placed.ranks) for each, placed in live.items()}
@@ -294,19 +269,15 @@ class _Succession:
             guarantee: self._elected(guarantee, placed, quorums[guarantee], next_)
             for guarantee, placed in next_.placements.items()
         }
-        return replace(next_, placements=before | elected, is_lagging=next_.is_lagging or not next_.is_whole)
-
-    def _may_be_voted_out(self) -> bool:
-        """Whether other nodes may restore their snapshots without asking any of the participants."""
-        if all(each.disk == each.process for each in self._present.values()):
-            return False
-        voters = self._counted(Guarantee.VOLATILE, self._last.volatile.voters[-1])
-        votes = len(self._attending(voters))
-        if not self._running:
-            return not votes and any(node_id in self._survey.statuses for node_id, _ in voters)
-        if self._last.volatile.is_minority or any(each.is_new for each in self._present.values()):
-            return False  # An earlier term, or this round's check of the seeds, has ruled that out.
-        return 2 * votes < len(voters) and any(map(self._has_gone_on, self._rivals))
+        is_listing = elected[Guarantee.VOLATILE].is_minority or (last.listed_since and next_.is_moving)
+        return replace(
+            next_,
+            placements=before | elected,
+            is_lagging=next_.is_lagging or not next_.is_whole,
+            listed_since=(last.listed_since or self._first_version) if is_listing else 0,
+            has_unsent=any(each.progress.has_unsent for each in self._present.values())
+            or (last.has_unsent and (next_.is_moving or not next_.is_whole)),
+        )
 
     def _is_about_to_enter(self, node_id: str) -> bool:
         """Whether a restarted node has restored its files, and is about to enter the ring."""
@@ -321,10 +292,20 @@ class _Succession:
             return None
         term, seats = self._term, self._seats(set())
         target = self._target(seats)
-        if not target:
+        version, is_minority = self._first_version, self._survey.lacks_seeds
+        if not target or (is_minority and len(seats) < self._survey.min_members):
             return None
         empty = Placement(
-            term, term, (self._first_version,), (_voters(seats),), frozenset(seats), (), 0, {}, {}, {}
+            term,
+            0 if is_minority else term,
+            (version,),
+            (_voters(seats),),
+            frozenset(seats),
+            (),
+            0,
+            {},
+            {},
+            {},
         )
         placements = {each: _placed_by(target, each, empty, seats) for each in self._guarantees(target)}
         is_moving = len(target) > 1 and any(each.restored for each in self._present.values())
@@ -338,20 +319,25 @@ class _Succession:
                 each: replace(placed, ranks=ranks, ranks_after_hints=ranks)
                 for each, placed in placements.items()
             }
-        return Configuration(term, self._first_version, seats, target, placements, term, is_moving)
+        listed_since = version if is_minority else 0
+        return Configuration(
+            term, version, seats, target, placements, term, is_moving, listed_since=listed_since
+        )
 
     def _guarantees(self, ring: tuple[RingMember, ...]) -> list[Guarantee]:
         """Returns the guarantees that are in use.
 
-        STRICT begins once participants in enough failure domains can record that, and no quorum is missing.
-        Otherwise it may have begun already, on disks that are away.
+        STRICT begins once participants in enough failure domains can record that, and no seed or majority
+        is missing. Otherwise it may have begun already, on nodes that are away.
         """
         used = {Guarantee.VOLATILE}.union(*(each.guarantees for each in self._survey.statuses.values()))
         has_begun = any(Guarantee.STRICT in each.placements for each in self._survey.accepted())
         present = shared_ring(tuple(place for place in ring if place.node_id in self._present))
-        if not (
-            has_begun or (present.failure_domain_count >= MIN_STRICT_COPIES and self._last.has_all_quorums)
-        ):
+        last = self._last
+        is_complete = last.has_all_quorums and not (
+            last.may_be_split if last.term else self._survey.lacks_seeds
+        )
+        if not (has_begun or (is_complete and present.failure_domain_count >= MIN_STRICT_COPIES)):
             used.discard(Guarantee.STRICT)
         return sorted(used)
 
@@ -362,7 +348,9 @@ class _Succession:
         accepted, latest = self._survey.accepted(), {}
         for guarantee in self._guarantees(self._last.target):
             known = [each.placements[guarantee] for each in accepted if guarantee in each.placements]
-            if guarantee is Guarantee.DURABLE:
+            if guarantee is Guarantee.VOLATILE:
+                known = [self._last.volatile]
+            elif guarantee is Guarantee.DURABLE:
                 known = [each for each in known if not any(map(each.is_abandoned_for, known))]
             placed = max(
                 known, key=lambda each: (each.precedence, -len(each.voters)), default=self._last.volatile
@@ -371,63 +359,63 @@ class _Succession:
             latest[guarantee] = replace(placed, voters=placed.voters[-1:]) if is_committed else placed
         return latest
 
-    def _quorum(self, guarantee: Guarantee, placed: Placement) -> _Quorum:
+    def _quorum(self, guarantee: Guarantee, placed: Placement) -> Quorum:
         if len(self._holders(guarantee, placed)) > MAX_HOLDERS:
-            return _Quorum.NONE
-        return min(self._quorum_of(guarantee, placed, voters) for voters in placed.voters)
-
-    def _quorum_of(self, guarantee: Guarantee, placed: Placement, voters: Voters) -> _Quorum:
-        counted = self._counted(guarantee, voters)
-        if guarantee is not Guarantee.VOLATILE and len(self._attending(counted)) < len(counted):
-            counted = voters  # An absent voter may have had a quorum with the forgotten ones, and its writes.
-        # A single voter that forgot having admitted other nodes would restart without them.
-        needs_disk = guarantee is not Guarantee.VOLATILE and max(len(counted), len(self._present)) > 1
-        votes = sum(self._present[each].is_vote_saved or not needs_disk for each in self._attending(counted))
-        absent = {node_id for node_id, _ in counted if node_id not in self._present}
-        silent = absent - self._survey.stopped
-        continues = placed.is_minority and placed.members <= self._attending(placed.voters[-1])
-        if (
-            guarantee is Guarantee.VOLATILE
-            and silent
-            and not continues
-            and self._is_outnumbered(voters, silent)
-        ):
-            return _Quorum.NONE
-        if 2 * votes > len(counted) or not counted:
-            # Forgotten nodes may have gone on by themselves. The fork shows that, should they ever return.
-            is_forced = (
-                guarantee is Guarantee.VOLATILE and self._survey.forgotten and 2 * votes <= len(voters)
+            return Quorum.NONE
+        if guarantee is not Guarantee.VOLATILE:
+            return min(
+                QUORUMS[guarantee](self._disk_tally(guarantee, placed, each)) for each in placed.voters
             )
-            return _Quorum.SURVIVORS if is_forced else _Quorum.MAJORITY
-        is_informed = not any(map(self._has_gone_on, self._rivals))
-        if guarantee is Guarantee.VOLATILE:
-            alive = len(absent & self._survey.alive)
-            if votes > alive or not alive:
-                return _Quorum.SURVIVORS
-            return _Quorum.HALF if votes == alive and is_informed else _Quorum.NONE
-        if votes < len(self._attending(counted)) and len(self._present) > 1:
-            return _Quorum.NONE  # After a restart, an unsaved voter would continue an earlier half.
-        # Any later majority overlaps with a half, and learns of its writes. But two halves do not overlap, so
-        # one of these voters must have been a member ever since the placement last had its quorum.
+        survey = self._survey
+        quorum = min(QUORUMS[guarantee](self._volatile_tally(placed, each)) for each in placed.voters)
+        # Forgotten nodes and missing seeds may be serving by themselves. A fork shows that when they return.
+        is_forced = any(2 * len(self._attending(each)) <= len(each) for each in placed.voters)
+        if is_forced if survey.forgotten else survey.lacks_seeds and not placed.majority_term:
+            quorum = min(quorum, Quorum.MINORITY)
+        return (
+            quorum if quorum is Quorum.MAJORITY or len(self._present) >= survey.min_members else Quorum.NONE
+        )
+
+    def _volatile_tally(self, placed: Placement, voters: Voters) -> Tally:
+        survey, counted = self._survey, self._counted(Guarantee.VOLATILE, voters)
+        absent = dict(counted).keys() - self._present.keys()
+        silent = absent - survey.stopped
+        if placed.is_minority and not placed.is_contested:
+            silent &= placed.members  # The others have been waited for.
+        if silent:  # The earlier process of a restarted node may have ended on their side, and have voted.
+            restarted = (dict(voters - counted).keys() | absent) & (survey.statuses.keys() - self._running)
+            silent |= (restarted - survey.ended()) & placed.members
+        # Starting nodes have waited before they entered the ring.
+        is_needed = survey.is_needed or all(each.is_new for each in self._present.values())
+        return Tally(len(counted), len(self._attending(counted)), len(silent), is_needed)
+
+    def _disk_tally(self, guarantee: Guarantee, placed: Placement, voters: Voters) -> Tally:
+        counted = self._counted(guarantee, voters)
+        if len(self._attending(counted)) < len(counted):
+            counted = voters  # An absent voter may have had a quorum with the forgotten ones, and its writes.
+        attending = self._attending(counted)
+        absent = [voter for voter in counted if voter[0] not in self._present]
+        # A single voter that forgot having admitted other nodes would restart without them.
+        needs_disk = max(len(counted), len(self._present)) > 1
+        votes = sum(self._present[each].is_vote_saved or not needs_disk for each in attending)
         has_witness = any(
             0 < self._last.seats[each].joined <= placed.term and not self._present[each].is_leaving
-            for each in self._running & placed.members & self._attending(counted)
+            for each in self._running & placed.members & attending
         )
-        is_running_half = 2 * votes == len(counted) and is_informed and has_witness and not silent
-        may_go_on = guarantee is Guarantee.DURABLE and (is_running_half or continues)
-        return _Quorum.SURVIVORS if may_go_on else _Quorum.NONE
+        return Tally(
+            len(counted),
+            votes,
+            silent=sum(node_id not in self._survey.stopped for node_id, _ in absent),
+            continues=placed.is_minority and placed.members <= self._attending(placed.voters[-1]),
+            has_unsaved_votes=votes < len(attending) and len(self._present) > 1,
+            has_witness=has_witness and not any(map(self._has_gone_on, absent)),
+        )
 
-    def _is_outnumbered(self, voters: Voters, silent: set[str]) -> bool:
-        """Whether the silent voters may be what is left of a majority, which expects no writes elsewhere."""
-        were_members = (
-            status.vote.accepted.joined(each, status.process) for each, status in self._present.items()
-        )
-        if not (self._running or any(were_members)):
-            return False  # Restarted nodes know no addresses. This round has asked the seeds (joining.py).
-        survey, node_ids = self._survey, dict(voters).keys()
-        # The earlier process of a starting node may have ended on the other side.
-        starting = (node_ids & survey.stopped & survey.statuses.keys()) - survey.ended()
-        return node_ids.isdisjoint(self._present) or len(silent | starting) > len(self._present)
+    def _has_gone_on(self, voter: tuple[str, int]) -> bool:
+        """Whether a voter has told the participants that it has accepted a term without them."""
+        reported = (line for node_id in self._running for line in self._present[node_id].lifelines)
+        lifelines = [line for line in reported if (line.node_id, line.disk) == voter]
+        return bool(lifelines) and all(each.has_gone_on for each in lifelines)
 
     def _attending(self, voters: Voters) -> set[str]:
         """Returns the voters that take part, and remember their earlier votes."""
@@ -442,82 +430,6 @@ class _Succession:
         if status is not None and status.disk == disk:
             return False
         return node_id in self._survey.forgotten or (status is not None and guarantee is Guarantee.VOLATILE)
-
-    def _find_rivals(self) -> Voters:
-        """Returns the absent voters that may have acknowledged writes without the participants.
-
-        Voters become rivals if they disappear and leave no majority or no witness behind. They are cleared
-        when they take part again, or when a saved vote or a lifeline shows that they have not served.
-        """
-        placed, statuses = self._last.volatile, self._survey.statuses
-        voters, rivals = placed.voters[-1], placed.rivals
-        # A node that is still starting reports its saved vote, too.
-        unheard = voters - {(node_id, status.disk) for node_id, status in statuses.items()}
-        if self._lacks_witness:
-            rivals |= unheard
-        elif self._running and 2 * len(unheard) >= len(voters):
-            rivals |= {voter for voter in unheard if voter[0] in placed.members or not placed.is_minority}
-        unwitnessed = frozenset(filter(self._is_unwitnessed, rivals))
-        returned = self._attending(rivals)
-        witnesses = [self._present[each].vote.accepted for each in returned]
-        has_forked = any(not each.term or each.volatile.diverged_at(placed) for each in witnesses)
-        if witnesses and not has_forked and len(rivals) - len(returned) < len(self._attending(voters)):
-            rivals = unwitnessed  # Without the returning nodes, the other rivals were too few to serve.
-        return frozenset(
-            each
-            for each in rivals
-            if not (self._has_stayed_down(each) if each in unwitnessed else each[0] in returned)
-            and not self._has_stopped_in_time(each)
-        )
-
-    def _is_unwitnessed(self, rival: tuple[str, int]) -> bool:
-        """Whether a rival has been away since all participants were down, when it could serve even alone."""
-        seat = self._last.seats.get(rival[0])
-        return self._lacks_witness or (seat is not None and not seat.process)
-
-    def _has_stayed_down(self, rival: tuple[str, int]) -> bool:
-        """Whether a rival has restarted, and its disk shows no term without the participants."""
-        status, placed = self._survey.statuses.get(rival[0]), self._last.volatile
-        if status is None or status.disk != rival[1]:
-            return False
-        has_kept_running = status.place and status.vote.accepted.joined(rival[0], status.process)
-        return not (has_kept_running or _has_unlisted_writes(rival[0], status, placed))
-
-    def _has_stopped_in_time(self, rival: tuple[str, int]) -> bool:
-        """Whether a rival has ended before it accepted a term without the participants, and cannot serve."""
-        is_confirmed = rival[0] in self._survey.stopped or rival[0] in self._survey.statuses
-        return is_confirmed and any(
-            each.has_ended and not each.has_gone_on for each in self._lifelines_to(rival)
-        )
-
-    def _lifelines_to(self, voter: tuple[str, int]) -> list[Lifeline]:
-        reported = (line for node_id in self._running for line in self._present[node_id].lifelines)
-        return [line for line in reported if (line.node_id, line.disk) == voter]
-
-    def _has_gone_on(self, rival: tuple[str, int]) -> bool:
-        """Whether a rival has excluded the participants, and either did so first or has stopped since."""
-        lifelines = self._lifelines_to(rival)
-        counts = rival not in self._last.volatile.rivals or rival[0] in self._survey.stopped
-        return counts and bool(lifelines) and all(each.has_gone_on for each in lifelines)
-
-    def _is_any_rival_lost(self, quorum: _Quorum) -> bool:
-        """Whether the participants must do without the writes of a rival, because it is gone or replaced."""
-        has_newcomers = not self._present.keys() <= dict(self._last.volatile.voters[-1]).keys()
-        is_outage_over = has_newcomers or quorum is _Quorum.MAJORITY
-
-        def is_given_up(node_id: str) -> bool:
-            # A partition heals link by link, so a rival is awaited while one participant reaches it.
-            voters = self._attending(self._last.volatile.voters[-1])
-            is_silent = all(node_id in self._present[each].unreachable for each in voters)
-            return is_outage_over and is_silent and node_id not in self._seats(set())
-
-        def is_lost(rival: tuple[str, int]) -> bool:
-            if not self._is_unwitnessed(rival):
-                return self._has_gone_on(rival) or is_given_up(rival[0])
-            seat = self._seats(set()).get(rival[0])
-            return seat is None or seat.process > 0  # See `Configuration.unheard`.
-
-        return any(self._is_disk_gone(Guarantee.VOLATILE, *rival) or is_lost(rival) for rival in self._rivals)
 
     def _seats(self, unbroken: set[str]) -> dict[str, Seat]:
         """Returns the seats of the participants, and of the absent nodes that may still return."""
@@ -660,7 +572,7 @@ class _Succession:
         return replace(next_, seats=seats, placements=live, is_moving=False, is_lagging=False)
 
     def _elected(
-        self, guarantee: Guarantee, placed: Placement, quorum: _Quorum, next_: Configuration
+        self, guarantee: Guarantee, placed: Placement, quorum: Quorum, next_: Configuration
     ) -> Placement:
         """Records that the placement has its quorum in the new term, and chooses its next voters."""
         voters, forks, previous = _voters(next_.seats), placed.forks, placed.voters[-1]
@@ -673,29 +585,31 @@ class _Succession:
             for voter in self._counted(guarantee, previous)
             if voter[0] not in next_.seats and voter[0] not in self._present
         )
-        if guarantee is Guarantee.STRICT or quorum < _Quorum.MAJORITY:
+        if guarantee is Guarantee.VOLATILE and quorum < Quorum.MAJORITY:
+            voters = voters.union(gone)  # Otherwise one new node would make a majority of one of three.
+        elif guarantee is Guarantee.STRICT or quorum < Quorum.MAJORITY:
             # Dead nodes may be behind a partition, so each remains a voter until a new node replaces it.
             gone = gone[len(dict(voters).keys() - dict(previous).keys()) :]
             # Its replacement may have joined first. Going from an even count to an odd one loses no majority.
             is_surplus = guarantee is Guarantee.STRICT and (len(voters) + len(gone)) % 2 == 0
             voters = voters.union(gone[1:] if is_surplus else gone)
-        if guarantee is Guarantee.VOLATILE:
-            voters |= placed.rivals
-        elif guarantee is Guarantee.STRICT and 2 * len(self._attending(voters - unsaved)) == len(voters):
+        if guarantee is Guarantee.STRICT and 2 * len(self._attending(voters - unsaved)) == len(voters):
             # A half could not admit a leaving node again, so that keeps its vote. The majority is no larger.
             leaving = self._attending(previous - voters)
             voters = voters.union(sorted(voter for voter in previous if voter[0] in leaving)[:1])
-        if quorum < _Quorum.MAJORITY and not (placed.is_minority and placed.members <= self._running):
+        # A member that is lost takes its list of written keys along, so another fork begins.
+        stayed = self._running & next_.members if guarantee is Guarantee.VOLATILE else self._running
+        if quorum < Quorum.MAJORITY and not (placed.is_minority and placed.members <= stayed):
             forks = (forks[0], *(*forks[1:], self._first_version)[1 - MAX_FORKS :])
         return replace(
             placed,
             term=self._term,
-            majority_term=self._term if quorum is _Quorum.MAJORITY else placed.majority_term,
+            majority_term=self._term if quorum is Quorum.MAJORITY else placed.majority_term,
             forks=forks,
             forked_after=placed.forked_after if forks == placed.forks else placed.majority_term,
             voters=(*(each for each in placed.voters if each != voters), voters),
             members=next_.members,
-            is_contested=quorum is _Quorum.HALF,
+            is_contested=quorum is Quorum.HALF,
         )
 
 
@@ -707,9 +621,8 @@ def _may_have_own_writes(node_id: str, status: Status, winner: Configuration) ->
     """Whether the node may have served separately, and has not begun a term with the winners since."""
     return (
         not status.vote.is_committed
-        or node_id in dict(winner.volatile.rivals)
         or _has_diverged(status, winner.placements)
-        or _has_unlisted_writes(node_id, status, winner.volatile)
+        or _has_unlisted_majority(node_id, status, winner.volatile)
     )
 
 
@@ -719,22 +632,23 @@ def _has_diverged(status: Status, winners: Mapping[Guarantee, Placement]) -> boo
     return any(own[each].diverged_at(winner) for each, winner in winners.items() if each in own)
 
 
-def _has_unlisted_writes(node_id: str, status: Status, winner: Placement) -> bool:
-    """Whether the node's side of a partition may have written keys that it cannot offer to the winner.
-
-    A side without a majority lists its keys in memory. The list is incomplete if it overflowed, if the node
-    has restarted, or if the side lost a member, which begins another fork.
-    """
+def _has_unlisted_majority(node_id: str, status: Status, winner: Placement) -> bool:
+    """Whether the node is still running, and its side has had a majority beside the winner's."""
     _, accepted, is_committed = status.vote
-    if not accepted.term:
-        return False
-    own = accepted.volatile
-    since = own.diverged_at(winner)
-    has_restarted = not accepted.joined(node_id, status.process)
-    return (
-        (is_committed and winner.has_missed(own))
-        or (since > 0 and status.progress.dropped_forked_keys)
-        or (since > SEPARATELY_FOUNDED and (has_restarted or since != own.forks[-1]))
+    is_running = is_committed and accepted.joined(node_id, status.process) > 0
+    return is_running and winner.has_missed(accepted.volatile)
+
+
+def _has_incomplete_list(node_id: str, status: Status, winner: Placement) -> bool:
+    """Whether the node is still running, and its side has written keys that it cannot offer to the winner.
+
+    A side without a majority lists its keys in memory. The list is incomplete if it overflowed, or if the
+    side lost a member, which begins another fork.
+    """
+    accepted = status.vote.accepted
+    since = accepted.volatile.diverged_at(winner) if accepted.joined(node_id, status.process) else 0
+    return (since > 0 and status.progress.dropped_forked_keys) or (
+        since > SEPARATELY_FOUNDED and since != accepted.volatile.forks[-1]
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
+from enum import IntEnum
 from typing import Any, Protocol
 
 from cacheservice.node.cluster.configuration import Message, Status
@@ -24,6 +25,17 @@ class PeerUnreachable(Exception):
         self.node_id = node_id
         self.maybe_executed = maybe_executed
         self.is_refused = is_refused
+
+
+class OfferKind(IntEnum):
+    """What the losing side of a partition offers to the winner; see replication/reconciliation.py."""
+
+    WRITES = 0
+    """The states of the keys that it has written."""
+    FOREIGN = 1
+    """All entries of a separately founded cluster."""
+    COPIES = 2
+    """Entries of which a winning minority may have had no copy."""
 
 
 class Transport(Protocol):
@@ -137,7 +149,9 @@ class Transport(Protocol):
         """Asks the primary of the keys to send their current state to its replicas."""
         ...
 
-    async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+    async def offer(
+        self, node_id: str, changes: Sequence[Change], *, kind: OfferKind, timeout_ms: int
+    ) -> None:
         """Offers writes from the losing side of a partition to their primary; see `Reconciliation.apply`."""
         ...
 

@@ -92,6 +92,18 @@ class Recorder:
         self._add(change, REMOVAL, change.version if is_new else self._shard.next_version(), mode, now)
         return change
 
+    def record_merged(self, keys: list[str], changes: list[Change]) -> list[Change]:
+        """Has the other regions remove the keys of a merge, because they may have either side's value.
+
+        Returns the changes to commit, of which `changes` are those of the merge.
+        """
+        by_key, now = {change.key: change for change in changes}, self._clock.now_ms()
+        for key in keys:
+            if (mode := self._namespaces.of(key).regions) is not RegionMode.LOCAL:
+                change = by_key[key] = by_key.get(key) or self._shard.confirmation(key)
+                self._add(change, REMOVAL, self._shard.next_version(), mode, now)
+        return list(by_key.values())
+
     def on_replicated(self, changes: Sequence[Change], acks: Future[Any]) -> None:
         self.outbox.committed(changes, [None] * len(changes) if acks.cancelled() else acks.result())
 

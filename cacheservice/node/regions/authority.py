@@ -12,24 +12,32 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import LEASE_MS
 from cacheservice.node.cluster.configuration import Configuration
 
+LASTING_MS = 60_000
+"""Time after which a minority takes it that the other nodes are lost, and sends values again."""
+
 
 class Authority:
     """Whether this node speaks for its whole cluster."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._is_split = False
+        self._split_at: int | None = None
         self._old_leases_end = 0
 
     def term_began(self, before: Configuration, current: Configuration) -> None:
-        # The handoff after a partition ends only once the losing side has offered its writes.
-        self._is_split = current.may_be_split or (self._is_split and current.is_moving)
+        if not current.may_be_split:
+            self._split_at = None
+        elif self._split_at is None:
+            self._split_at = self._clock.now_ms()
         if any(node_id in before.volatile.ranks for node_id in before.members - current.members):
             self._old_leases_end = self._clock.now_ms() + LEASE_MS
 
     def may_send_values(self) -> bool:
-        """False while another side of a partition may have changes that this one lacks."""
-        return not self._is_split
+        """False while another side of a partition is likely to have changes that this one lacks.
+
+        If a lasting minority meets one after all, the merge removes its keys from the other regions.
+        """
+        return self._split_at is None or self._clock.now_ms() - self._split_at >= LASTING_MS
 
     async def outwait_deposed(self) -> None:
         """Waits until no deposed primary can read a value. Call it before a row is sent or acknowledged."""

@@ -15,6 +15,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.outbox.messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
 from cacheservice.node.outbox.outbox import Outbox
 from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
 from cacheservice.node.replication.invalidations import Invalidations
@@ -70,6 +71,7 @@ class Comparison:
         members: Members,
         links: Mapping[str, Link],
         invalidations: Invalidations,
+        authority: Authority,
     ) -> None:
         self._shard = shard
         self._clock = clock
@@ -78,6 +80,7 @@ class Comparison:
         self._ownership = members.ownership
         self._links = links
         self._invalidations = invalidations
+        self._authority = authority
         self._jobs: dict[tuple[str, str], _Job] = {}
         self._new_jobs: asyncio.Queue[_Job] = asyncio.Queue()
 
@@ -93,7 +96,7 @@ class Comparison:
             self._outbox.horizon = now
             self._new_jobs.put_nowait(job)
         job.asked_at = now
-        return job.is_done and current.is_whole and not current.may_be_split
+        return job.is_done and current.is_whole and self._authority.may_send_values()
 
     def end(self, gap: Row) -> None:
         """Forgets the comparison for a gap that is in the outbox now."""

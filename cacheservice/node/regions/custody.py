@@ -20,7 +20,7 @@ from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.region_rows import GAP, REMOVAL, TAG, VALUE, Row
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
-from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.shard.namespaces import Guarantee, RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring
@@ -95,13 +95,9 @@ class Custody:
                     await self._trim()
             await asyncio.sleep(PAUSE_SECONDS)
 
-    def term_began(self, before: Configuration, *, is_restored: bool) -> None:
-        """`is_restored`: this is the node's first term after a restart that may have lost rows."""
+    def term_began(self, before: Configuration) -> None:
         outbox, ownership, current = self._outbox, self._ownership, self._ownership.configuration
         outbox.horizon = self._clock.now_ms()
-        is_new_handoff = is_restored or current.handoff != before.handoff
-        if ownership.joined and is_new_handoff and self._has_lost_rows(is_restored):
-            outbox.lose(outbox.peers)
         rows = self._strays + self._release_slots()
         for primary in self.backups.primaries():
             is_same = current.seats.get(primary) == before.seats.get(primary)
@@ -129,17 +125,20 @@ class Custody:
     def _has_losses(self) -> bool:
         return any(peer.losses for peer in self._outbox.peers)
 
-    def _has_lost_rows(self, is_restored: bool) -> bool:
-        """Whether some keys have no holder that has been running since their last write."""
+    def lost_guarantees(self, *, is_restored: bool) -> set[Guarantee]:
+        """Returns the guarantees of the keys whose holders have all been down since their last write.
+
+        `is_restored`: this is the node's first term after a restart.
+        """
         current, namespaces = self._ownership.configuration, self._shard.namespaces
         policies = (namespaces.default, *namespaces.by_name.values())
-        for guarantee in {policy.guarantee for policy in policies if policy.regions}:
-            placed = current.placements.get(guarantee, current.volatile)
-            for owners in shared_ring(placed.ring).owner_lists(placed.copies):
-                in_sync = placed.in_sync(owners)
-                if not in_sync or (is_restored and self._members.node_id in in_sync):
-                    return True
-        return False
+        return {
+            guarantee
+            for guarantee in {policy.guarantee for policy in policies if policy.regions}
+            for placed in [current.placements.get(guarantee, current.volatile)]
+            for in_sync in map(placed.in_sync, shared_ring(placed.ring).owner_lists(placed.copies))
+            if not in_sync or (is_restored and self._members.node_id in in_sync)
+        }
 
     def _release_slots(self) -> list[Row]:
         """Removes and returns the rows of keys with another primary. Shares the others with new holders."""

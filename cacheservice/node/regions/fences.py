@@ -24,7 +24,7 @@ from cacheservice.node.regions.arrival import is_repetition
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, Members
 from cacheservice.node.replication.invalidations import InvalidationResult, Invalidations
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import Fence, FenceKind
 
 RETRY_MS = 100
 
@@ -75,6 +75,15 @@ class RegionFences:
                     error.metadata[INVALIDATION_KEY] = outcome
                 raise
         raise NotReady("not all nodes confirmed the invalidation in time", **{INVALIDATION_KEY: outcome})
+
+    def repeat(self, fences: Sequence[Fence]) -> None:
+        """Queues invalidations again after a merge: the other side may have sent their values since."""
+        outbox = self._outbox
+        for fence in fences:
+            if fence.kind in (FenceKind.TAG, FenceKind.PREFIX, FenceKind.DATABASE_0, FenceKind.VOLATILE_TAG):
+                kind, stamp = PREFIX if fence.kind is FenceKind.PREFIX else TAG, self._shard.next_version()
+                name = DATABASE_0_TAG if fence.kind is FenceKind.DATABASE_0 else fence.pattern
+                outbox.share(outbox.add(Row(kind, name, stamp, stamp, outbox.here), self._clock.now_ms()))
 
     async def apply(self, sent: Sequence[Row], timeout_ms: int) -> list[int]:
         """Applies another region's rows. Returns the positions of the gaps that are not repaired yet.

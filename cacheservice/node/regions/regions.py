@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument, NotReady
 from cacheservice.node.cluster.agreement import Agreement
-from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.configuration import FINAL, Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -37,10 +38,15 @@ from cacheservice.node.regions.fences import RegionFences
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
 from cacheservice.node.replication.invalidations import Invalidations
+from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import Fence
 from cacheservice.node.tasks import resolve
 
+_log = logging.getLogger(__name__)
+
 FENCES_PER_BATCH = 32
+UNSENT_MS = 1_000
 MAX_PATH = 7
 MAX_UNLISTED = 8
 """Number of regions that rows may name although they are no peers, as after the removal of one."""
@@ -81,7 +87,7 @@ class Regions:
         self.custody = Custody(
             shard, clock, outbox, members, primary, config.backup_bytes, has_offers, agreement.reconsider
         )
-        self._comparison = Comparison(shard, clock, outbox, members, links, invalidations)
+        self._comparison = Comparison(shard, clock, outbox, members, links, invalidations, self._authority)
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
         self.fences = RegionFences(shard, clock, outbox, members, agreement, invalidations, warming.begin)
         self._senders = [
@@ -112,8 +118,8 @@ class Regions:
             for sender in self._senders:
                 tasks.create_task(sender.run())
 
-    def term_began(self, before: Configuration, *, has_served: bool, has_diverged: bool) -> None:
-        """`has_served`: this node or its disk was a member before. `has_diverged`: it lost a partition."""
+    def term_began(self, before: Configuration, *, has_served: bool, repeated: Sequence[Fence]) -> None:
+        """`has_served`: this node or its disk was a member before. `repeated` is `Invalidations.repeat`."""
         current = self._ownership.configuration
         self._authority.term_began(before, current)
         is_first = self._ownership.joined > 0 and not self._has_joined
@@ -121,11 +127,20 @@ class Regions:
         # Others become holders by a handoff or a restore. The founding term may never have been committed.
         is_holder = current.volatile.is_present(self._members.node_id, current.seats)
         is_founder = is_first and is_holder and not (has_served or current.lost_in)
-        has_disk = has_served or (self._agreement.restored > 0 and not is_founder)
-        self.custody.term_began(before, is_restored=is_first and has_disk and not self.was_empty)
-        if has_diverged:
+        has_disk = has_served or (self._agreement.recovered.restored > 0 and not is_founder)
+        is_restored = is_first and has_disk and not self.was_empty
+        lost: set[Guarantee] = set()
+        if self._ownership.joined and (is_restored or current.handoff != before.handoff):
+            lost = self.custody.lost_guarantees(is_restored=is_restored)
+        # Rows are known to be lost only if a link was behind. Mere doubt must not empty the other regions.
+        had_rows = current.has_unsent or (is_restored and self._agreement.recovered.restored == FINAL)
+        if lost - {Guarantee.VOLATILE} or (lost and had_rows):
             self.outbox.lose(self.outbox.peers)
-        if is_founder:
+        elif lost and not before.is_moving:
+            _log.warning("other regions may lack the changes that the lost nodes made in their last second")
+        self.custody.term_began(before)
+        self.fences.repeat(repeated)
+        if is_founder or lost:
             for peer in self.outbox.peers:
                 self._warming.begin(peer.name)
 
@@ -134,6 +149,11 @@ class Regions:
         """Whether this node knows that it holds no change that another region lacks, even as a replica."""
         has_rows = self.custody.backups.size or any(each.rows for each in self.status())
         return (self._has_joined or self.was_empty) and not (has_rows or self.custody.has_backlog)
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether a region has lacked a change of this node for UNSENT_MS."""
+        return any(each.lag_ms >= UNSENT_MS for each in self.status())
 
     def status(self) -> list[PeerStatus]:
         return list(map(self._status_of, self.outbox.peers))
@@ -168,7 +188,7 @@ class Regions:
         rows = request.rows
         match request.action:
             case Action.PULL:
-                if not self._authority.may_send_values():
+                if self._ownership.configuration.may_be_split:
                     raise NotReady("the cluster may be split by a partition")
                 return self._warming.page(request.cursor)
             case Action.HOLD:
@@ -231,7 +251,7 @@ class Regions:
             raise NotReady("this node is not the primary of these keys")
         if request.action is Action.COMPARE:
             return [position for position, row in enumerate(rows) if differs(shard, row, now)]
-        if (refusal := self._ownership.refusal(row.name for row in rows)) is not None:
+        if (refusal := self._ownership.refusal()) is not None:
             raise refusal
         if request.region == self.outbox.region:  # The removals of a comparison, which do not travel.
             return await self._commit([removal(shard, row.name, now) for row in rows], now + timeout_ms)
@@ -239,6 +259,9 @@ class Regions:
         is_suspect = any(request.region not in path for path in self._comparison.paths())
         arrival = Arrival(shard, self.outbox, self._peer(request.region), read_at, now, is_suspect)
         arrival.apply(rows, request.entries, request.action is Action.FILL)
+        if request.action is Action.DELIVER and self._ownership.configuration.may_be_split:
+            for change in arrival.changes:
+                change.mark_replacing()
         failed = await self._commit(arrival.changes, now + timeout_ms)
         return arrival.refused + [arrival.positions[each] for each in failed]
 

@@ -132,26 +132,33 @@ class Invalidations:
         self.sender.require([fence])
 
     def term_began(self, before: Configuration) -> None:
-        current, origins = self._ownership.configuration, self._shard.origins
-        # The handoff after a partition ends only when the losing side has offered its writes.
-        is_merging = origins.is_split and current.is_moving
-        origins.term_began(
+        current = self._ownership.configuration
+        self._shard.origins.term_began(
             current.first_version,
-            is_split=self._ownership.is_minority or current.may_be_split or is_merging,
+            is_split=self._may_be_split(),
             has_new_member=not before.keeps_members_of(current),
         )
         self.sender.term_began(before)
 
-    def repeat(self, since: int) -> None:
+    def _may_be_split(self) -> bool:
+        """Whether other nodes may be serving separately. A majority expects that of the nodes it has lost."""
+        current = self._ownership.configuration
+        return current.may_be_split or not current.is_whole or bool(self.recently_dead())
+
+    def repeat(self, since: int) -> list[Fence]:
         """Repeats the invalidations from version `since` on, after this node's side has lost a partition.
 
-        The winning side's versions may be higher, whichever write came first.
+        The winning side's versions may be higher, whichever write came first. Returns the new fences.
         """
-        for fence in list(self._shard.fences):
-            if fence.version >= since and self._covered(fence) == {Guarantee.VOLATILE}:
-                repeated = Fence(fence.kind, fence.pattern, self._ownership.first_version)
-                self.record(repeated)
-                self._remove([repeated])
+        repeated = [
+            Fence(fence.kind, fence.pattern, self._ownership.first_version)
+            for fence in self._shard.fences
+            if fence.version >= since and self._covered(fence) == {Guarantee.VOLATILE}
+        ]
+        for fence in repeated:
+            self.record(fence)
+            self._remove([fence])
+        return repeated
 
     def invalidate(
         self, kind: FenceKind, patterns: str | Sequence[str], timeout_ms: int
@@ -453,6 +460,7 @@ class Invalidations:
         """Sends fences to the nodes that lack them. Must be called often."""
         await self.sender.send_backlogs(timeout_ms)
         self._shard.origins.announcements.prune()
+        self._shard.origins.is_split &= self._may_be_split()
         self.recently_dead()
 
     def _covered(self, fence: Fence) -> set[Guarantee]:

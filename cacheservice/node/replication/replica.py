@@ -72,8 +72,8 @@ class Replica:
                 size = 2 * bytes_in(changes)
                 for key in keys:
                     self._spare_replicas.make_room(key, size)
-        if ownership.is_minority:
-            self._replicator.record_forked(changes)
+        if self._replicator.forked.is_listing:
+            self._replicator.forked.received(changes)
         if self.backups is not None:
             self.backups.record(sender, changes)
         self._shard.unconfirmed.release(sender, changes)

@@ -19,7 +19,8 @@ from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark, bytes_in
+from cacheservice.node.operations import CHECK, Change, GroupMark, bytes_in
+from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard.journal import NOT_DURABLE
@@ -29,8 +30,6 @@ from cacheservice.node.shard.unconfirmed import Group
 Acks: TypeAlias = list[int | CacheServiceError]
 """For each change, the number of nodes that hold it, or the reason why it must not be acknowledged."""
 
-MAX_FORKED_BYTES = 32 << 20
-"""Memory limit for the keys that are written without a majority."""
 TIMEOUTS_PER_REQUEST: Final = 4
 """Number of replication timeouts after which a request counts as lost, even if its node responds to pings."""
 MIN_CHECK_MS: Final = 10
@@ -61,6 +60,8 @@ class _Write:
         """False once all earlier values of the keys have arrived; see cluster/in_flight.py."""
         self.size = bytes_in(changes)
         self.began = began
+        self.is_listed = False
+        """Whether the write began while writes were listed."""
         self.late_at = late_at
         self.deadline = deadline
         self.acks: Acks = [1] * len(changes)
@@ -91,8 +92,7 @@ class Replicator:
         """Number of changes that a replica has missed or refused."""
         self.hints = Hints()
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
-        self.forked = Hints(MAX_FORKED_BYTES)
-        """Keys that this node has written without a majority, as their primary or as a replica."""
+        self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()
         self._bytes_in_flight = 0
         self._shard = shard
@@ -114,6 +114,7 @@ class Replicator:
         now = self._clock.now_ms()
         late_ms = max(MIN_FAILURE_WAIT_MS, attempt_ms(timeout_ms, self._timeout_ms))
         write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10)
+        write.is_listed = self.forked.is_listing
         self._writes[write] = None
         self._bytes_in_flight += write.size
         if write.waits is not None:
@@ -121,17 +122,6 @@ class Replicator:
         self._start(write)
         self._check_at(min(write.late_at, write.deadline), now)
         return write.done
-
-    def record_forked(self, changes: Sequence[Change]) -> None:
-        """Remembers a replica's writes without a majority, in case their primary stops before the heal.
-
-        Confirmations count too, because a write that began in an earlier term arrives as one.
-        Journaled keys are left to the primary: a replica that has dropped its copy would offer a deletion.
-        """
-        now = self._clock.now_ms()
-        for change in changes:
-            if not self._shard.namespaces.awaits_disk(change.key):
-                self.forked.add(change.key, now)
 
     def requests_to(self, node_ids: Collection[str]) -> list[asyncio.Future[list[int]]]:
         """Returns the requests to these nodes that are in flight."""
@@ -159,12 +149,16 @@ class Replicator:
         self._end_delivery(write)
         changes = list(write.original)
         for row, change in enumerate(changes):
-            if is_unbroken and self._ownership.is_primary(change.key):
+            # Only the operation tells whether a write must be listed as an edit, so it is executed again.
+            is_unlisted = not write.is_listed and self.forked.lists(change.key)
+            if is_unbroken and self._ownership.is_primary(change.key) and not is_unlisted:
                 if change.lease is not None:
                     self._shard.leases.may_exist = True  # On a replica, which must be told of its end.
                 # The key may have been written again since, and that state includes this write.
                 changes[row] = self._shard.confirmation(change.key)
                 changes[row].carry(change.row)
+                if change.replaces:
+                    changes[row].mark_replacing()
                 if isinstance(write.acks[row], int):
                     write.acks[row] = 1
             else:
@@ -417,12 +411,8 @@ class Replicator:
         self._end_delivery(write)
         self._bytes_in_flight -= write.size
         write.requests = {}
-        if self._ownership.is_minority:
-            for change in write.original:
-                kind = (change.delta or change).kind
-                # A write that found no entry here may have been meant for one on the other side.
-                if kind == WRITE or (kind == ABSENCE and not self._shard.namespaces.awaits_disk(change.key)):
-                    self.forked.add(change.key, write.began)
+        if write.is_listed or self._ownership.is_minority:
+            self.forked.committed(write.original, write.began)
         if write.waits is not None:
             write.waits.end(REPLICAS)
         if write.groups is not None:

@@ -72,6 +72,8 @@ class Keyspace:
         self.origin = 0
         """The lowest origin of the entries that were read, from any of which a write may derive; or 0."""
         self.staged: dict[str, Item] = {}
+        self.replaced: list[str] = []
+        """The keys that were set or deleted before they were read."""
         self._staged_bytes = 0
         self._undo: dict[str, Item | None] = {}
         self._stored: dict[str, Item] = {}
@@ -133,6 +135,7 @@ class Keyspace:
         may_be_lock = ttl_ms and exact and not head.load_ms
         if not may_be_lock:
             self._shard.limit_to_window(key, head)
+        self._replace(key)
         self._stage(key, Item("value", head, value))
 
     def update(self, key: str, value: bytes) -> None:
@@ -159,6 +162,7 @@ class Keyspace:
 
     def delete(self, key: str) -> bool:
         """Removes the entry, and returns whether there was one. Voids the key's lease in any case."""
+        self._replace(key)
         existed = bool(self.kind(key))
         self._stage(key, _MISSING)
         return existed
@@ -273,6 +277,10 @@ class Keyspace:
             head.expires, head.load_ms = own_expiry(head.expires, head.load_ms), 0
             return Item(self._kind_of(data, start), head, data, start, [(0, len(data))])
         return Item("value", head, data, start) if head.is_fresh(now) and not head.absent else _MISSING
+
+    def _replace(self, key: str) -> None:
+        if key not in self._stored and key not in self.staged:
+            self.replaced.append(key)
 
     def _stage(self, key: str, item: Item) -> None:
         if key not in self._operation.writes:

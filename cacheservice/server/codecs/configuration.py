@@ -9,7 +9,6 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.node.cluster.configuration import (
     MAX_FORKS,
     Configuration,
-    Evidence,
     Lifeline,
     Message,
     Placement,
@@ -65,7 +64,6 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         has_journal_gap=status.has_journal_gap,
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
-        trusts_snapshot=status.trusts_snapshot,
         uncertain_ms=status.uncertain_ms,
         is_new=status.is_new,
         **status.progress._asdict(),
@@ -96,10 +94,10 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
             status.dropped_hints,
             status.dropped_forked_keys,
             status.has_failing_disk,
+            status.has_unsent,
         ),
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
-        trusts_snapshot=status.trusts_snapshot,
         uncertain_ms=status.uncertain_ms,
         is_new=status.is_new,
     )
@@ -129,7 +127,8 @@ def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
         term=configuration.term,
         completions_lost_ms=configuration.completions_lost_ms,
         lost_in=configuration.lost_in,
-        missing_evidence=configuration.missing_evidence,
+        listed_since=configuration.listed_since,
+        has_unsent=configuration.has_unsent,
         first_version=configuration.first_version,
         seats={node_id: pb.Seat(**seat._asdict()) for node_id, seat in configuration.seats.items()},
         target=map(_place_to_proto, configuration.target),
@@ -159,7 +158,8 @@ def _configuration(message: pb.Configuration) -> Configuration:
         message.is_lagging,
         completions_lost_ms=message.completions_lost_ms,
         lost_in=message.lost_in,
-        missing_evidence=Evidence(min(message.missing_evidence, Evidence.RESPONSE)),
+        listed_since=message.listed_since,
+        has_unsent=message.has_unsent,
     )
 
 
@@ -177,7 +177,6 @@ def _placement_to_proto(placement: Placement) -> pb.Placement:
         ranks_after_hints=placement.ranks_after_hints,
         is_contested=placement.is_contested,
         forked_after=placement.forked_after,
-        rivals=dict(placement.rivals),
         holders=[pb.Holder(node_id=node_id, disk=disk) for node_id, disk in sorted(placement.holders)],
     )
 
@@ -201,7 +200,6 @@ def _placement(message: pb.Placement) -> Placement:
         dict(message.ranks_after_hints),
         message.is_contested,
         message.forked_after,
-        frozenset(message.rivals.items()),
         frozenset((each.node_id, each.disk) for each in message.holders),
     )
 

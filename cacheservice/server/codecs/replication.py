@@ -57,6 +57,8 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
     has_rows = False
     for position, change in enumerate(changes):
         has_rows = has_rows or change.row is not None
+        if change.replaces:
+            message.replacing.append(position)
         if (group := change.group) is not None:
             if not position or changes[position - 1].group is not group:
                 message.groups.add(
@@ -119,6 +121,12 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
             change = changes[position]
             if change is not None:
                 change.row = carried
+    for position in listed(batch.replacing):
+        if position >= len(changes):
+            raise InvalidArgument.of("copies.replacing", f"below {len(changes)}", str(position))
+        change = changes[position]
+        if change is not None:
+            change.replaces = True
     if batch.groups:
         _mark_groups(changes, listed(batch.groups))
     return changes
@@ -343,6 +351,7 @@ class ReplicaCompressor:
                     lease=change.lease,
                     group=change.group,
                     row=change.row,
+                    replaces=change.replaces,
                 )
                 positions.append(position)
         message.positions.extend(positions)
@@ -433,4 +442,5 @@ class ReplicaDecompressor:
             lease=change.lease,
             group=change.group,
             row=change.row,
+            replaces=change.replaces,
         )

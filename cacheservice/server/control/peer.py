@@ -8,6 +8,7 @@ from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import (
     Context,
@@ -124,7 +125,8 @@ class PeerServicer:
         left_ms = remaining_ms(request.timeout_ms, request.deadline_ms) or 0
         sent_at = self._node.now_ms() - max(0, request.timeout_ms - left_ms)
         changes = replication.from_proto(offer.copies, sent_at, self.requests.replica_bounds)
-        await self._node.accept_offers(list(filter(None, changes)), adds=offer.adds, timeout_ms=left_ms)
+        kind = OfferKind.FOREIGN if offer.adds else OfferKind.COPIES if offer.are_copies else OfferKind.WRITES
+        await self._node.accept_offers(list(filter(None, changes)), kind=kind, timeout_ms=left_ms)
         return _Response()
 
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:

@@ -11,7 +11,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.latency import OWNERS, REPLICAS, WaitingFor
 from cacheservice.node.cluster.configuration import Message, Status
-from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
 from cacheservice.node.operations import Change, Operation, Result, bytes_in
 from cacheservice.node.outbox.messages import Request, Response
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
@@ -220,11 +220,14 @@ class GrpcTransport:
             node_id, PeerRequest("", list(keys), 0, timeout_ms, to_request, _no_rows)
         )
 
-    async def offer(self, node_id: str, changes: Sequence[Change], *, adds: bool, timeout_ms: int) -> None:
+    async def offer(
+        self, node_id: str, changes: Sequence[Change], *, kind: OfferKind, timeout_ms: int
+    ) -> None:
         def to_request(rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
             request = peer_pb2.PeerServiceExchangeRequest()
             self._headers.fill(request.offer.header, node_id)
-            request.offer.adds = adds
+            request.offer.adds = kind is OfferKind.FOREIGN
+            request.offer.are_copies = kind is OfferKind.COPIES
             replication.fill(request.offer.copies, rows, self._clock.now_ms())
             return request
 

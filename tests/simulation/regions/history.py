@@ -11,6 +11,8 @@ from tests.simulation.history import Violation
 
 COPY, INVALIDATE, LOCAL = "copy:", "invalidate:", "local:"
 """The prefixes of keys, by the mode of their namespace."""
+DOUBT_SECONDS = 1.5
+"""Age up to which a change can be lost with its holders, without a gap."""
 
 
 @dataclass
@@ -46,7 +48,18 @@ class History:
         """By region: the times at which it lost all its nodes, and so all that it knew."""
         self.setbacks: list[tuple[float, float]] = []
         """When a node restarted with its wall clock set back, and how much of its files' age that hid."""
+        self._losses: defaultdict[str, list[float]] = defaultdict(list)
         self._clock_error = clock_error
+
+    def lose_unsent(self, region: str, time: float) -> None:
+        """Records that all holders of some keys have crashed."""
+        self._losses[region].append(time)
+
+    def is_in_doubt(self, key: str) -> bool:
+        return any(map(self._may_be_lost, self.writes[key]))
+
+    def _may_be_lost(self, write: Write) -> bool:
+        return any(write.began < time < write.ended + DOUBT_SECONDS for time in self._losses[write.region])
 
     def serve(self, region: str, key: str, value: int, time: float) -> None:
         self.served[key].setdefault((region, value), []).append(time)
@@ -77,7 +90,7 @@ class History:
     def _replaces(self, key: str, later: Write, earlier: Write) -> bool:
         if not later.is_acknowledged or later.is_load or later.began <= earlier.ended:
             return False
-        if key.startswith(LOCAL) and later.region != earlier.region:
+        if later.region != earlier.region if key.startswith(LOCAL) else self._may_be_lost(later):
             return False
         if later.value is None:
             return later.tag in ("", earlier.tag)

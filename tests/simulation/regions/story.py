@@ -324,6 +324,8 @@ class Story:
         node_ids = self._random.sample(list(self._victim.nodes), count)
         for node_id in node_ids:
             self._victim.kill(node_id, loses_power=self._kind.loses_power)
+        if count > 1 or not self._victim.nodes:
+            self._history.lose_unsent(self._victim.name, now())
         if not (self._victim.nodes or self._kind.has_disks):
             self._history.emptied[self._victim.name].append(now())
         await self._start(node_ids)
@@ -440,7 +442,7 @@ class Story:
         served = {place: served_by(host) for place, host in hosts.items()}
         for key in KEYS:
             values = {place: found[key] for place, found in served.items() if key in found}
-            if key.startswith(COPY) and len(set(values.values())) > 1:
+            if key.startswith(COPY) and len(set(values.values())) > 1 and not self._history.is_in_doubt(key):
                 raise Violation(f"{key}: the regions differ at {now():.3f}: {values}")
 
     async def _require_arrival(self, keys: Sequence[str], writer: str = "") -> None:

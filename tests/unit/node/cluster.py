@@ -9,6 +9,7 @@ from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
 from cacheservice.errors import NotReady
+from cacheservice.node.cluster.agreement import PATIENCE_MS
 from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -151,7 +152,10 @@ class Cluster:
         """Cuts half of the nodes off until both halves serve all keys. The other half will win."""
         self.cut_off.update(losers)
         self.gossip()
-        await asyncio.sleep(3)
+        for _ in range(PATIENCE_MS // 1_000 + 3):
+            for node in self.nodes.values():
+                node.ownership.has_clients = True
+            await asyncio.sleep(1)
         winner = next(node for name, node in self.nodes.items() if name not in losers)
         while winner.ownership.term < self.nodes[losers[0]].ownership.term:
             winner.agreement.end_term(winner.ownership.term, winner.node_id)

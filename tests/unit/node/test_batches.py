@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -121,8 +122,8 @@ async def test_each_key_has_its_own_error(cluster: Cluster) -> None:
     )
     assert (written.replicas, written.versions[1]) == ([2, 0], 0)
     assert {row: type(error) for row, error in written.errors.items()} == {1: EntryTooLarge}
-    cluster.crash("n2")
-    cluster.crash("n3")
+    cluster.cut_off.update(("n2", "n3"))
+    await asyncio.sleep(2)
     lost = key_owned_by("n2", "n3")
     for result in (
         await resolve(coordinator.get_many([small, lost], TIMEOUT_MS)),

@@ -81,10 +81,17 @@ async def test_when_the_caller_goes_another_node_still_stands_in_for_a_replica(c
     assert "n3" not in cluster.holders(key)
 
 
-async def test_when_nobody_who_may_answer_can_be_reached(cluster: Cluster) -> None:
+async def test_a_key_whose_holders_have_ended_is_a_miss_at_once(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     cluster.crash("n2")
     cluster.crash("n3")
+    assert await cluster.values("n1", [key]) == [None]
+
+
+async def test_when_nobody_who_may_answer_can_be_reached(cluster: Cluster) -> None:
+    key = key_owned_by("n2", "n3")
+    cluster.cut_off.update(("n2", "n3"))
+    await asyncio.sleep(2)
     answer = await cluster.one("n1", Get(key))
     assert isinstance(answer, NoOwnerReachable)
     assert "no node that holds it could be reached (n2, n3); retry" in answer.message

@@ -47,14 +47,14 @@ async def test_a_lone_node_needs_no_heartbeats() -> None:
     assert (await alone.write("n1", KEY, b"v")).stored
 
 
-async def test_with_too_few_members_writes_and_leases_are_refused_but_not_reads() -> None:
+async def test_with_too_few_members_nothing_is_served() -> None:
     cluster = await Cluster(min_members=4).start()
     await cluster.write("n2", KEY, b"v")
     cluster.crash("n4")
     cluster.gossip()
-    assert (await cluster.read("n2", KEY, lease=True)).value == b"v"
-    miss = Get(key_owned_by("n2", "n1"), lease=True)
-    for result in await cluster.execute("n2", Set(KEY, b"w"), Delete(KEY), Increment(KEY), miss):
+    assert cluster.nodes["n2"].primary.get_many([KEY]) is None
+    reads = Get(KEY), Get(KEY, nearest=True)
+    for result in await cluster.execute("n2", Set(KEY, b"w"), Delete(KEY), Increment(KEY), *reads):
         assert isinstance(result, TooFewMembers)
         assert result.metadata == {"members": "3", "min_members": "4"}
 

@@ -78,11 +78,11 @@ def served(draft: Configuration | None) -> set[Guarantee]:
     [
         pytest.param("abc", {"alive": "d"}, {VOLATILE, DURABLE, STRICT}, False, id="majority"),
         pytest.param("ab", {"stopped": "cd"}, {VOLATILE, DURABLE}, False, id="surviving half"),
-        pytest.param("ab", {"dead": "cd"}, {VOLATILE}, False, id="half beside silent nodes"),
+        pytest.param("ab", {"dead": "cd"}, {VOLATILE}, True, id="half beside silent nodes"),
         pytest.param("ab", {"alive": "cd"}, {VOLATILE}, True, id="contested half"),
         pytest.param("a", {"stopped": "bcd"}, {VOLATILE}, False, id="last survivor"),
         pytest.param("a", {"dead": "bcd"}, set(), False, id="minority"),
-        pytest.param("aef", {"dead": "bcd"}, {VOLATILE}, False, id="minority with replacements"),
+        pytest.param("aef", {"dead": "bcd"}, set(), False, id="minority with new nodes"),
         pytest.param("a", {"forgotten": "bcd"}, {VOLATILE, DURABLE, STRICT}, False, id="operator"),
     ],
 )
@@ -210,88 +210,36 @@ def test_the_majority_wins_over_a_fork_with_a_later_term() -> None:
     assert merged.in_sync("ca") == ["a"]
 
 
-@pytest.mark.parametrize("event", ["none", "restart", "lost member", "overflow"])
-def test_volatile_entries_are_dropped_if_the_losing_half_cannot_list_its_writes(event: str) -> None:
-    nodes = Nodes("abcd")
-    nodes.elect("cd", dead="ab")
-    if event == "restart":
-        nodes.update("c", process=1)
-    elif event == "lost member":
-        nodes.elect("c", dead="ab", stopped="ad")
-    elif event == "overflow":
-        nodes.update("c", progress=Progress(dropped_forked_keys=True))
-    nodes.elect("ab", dead="cd")
-    assert bool(nodes.elect("abc").volatile.disks) == (event == "none")
-
-
-def test_the_vote_of_a_starting_node_shows_that_a_survivor_has_missed_no_term() -> None:
+def test_a_minority_waits_for_a_voter_that_may_have_seen_another_one_stop() -> None:
     nodes = Nodes("abc")
     nodes.update("b", process=1, place=None)
     survey = Survey({name: nodes.statuses[name] for name in "ab"}, stopped=frozenset("b"))
-    assert successor(survey, frozenset("a"), 9) is None  # c may have seen b stop, and gone on alone.
-    draft = successor(replace(survey, stopped=frozenset("bc")), frozenset("a"), 9)
-    assert draft is not None
-    assert not draft.volatile.rivals
-    assert "a" in draft.volatile.disks
+    assert successor(survey, frozenset("a"), 9) is None
+    for patient in replace(survey, stopped=frozenset("bc")), replace(survey, is_needed=True):
+        assert served(successor(patient, frozenset("a"), 9)) == {VOLATILE}
 
 
 def lifelines(names: str, *, has_gone_on: bool = False, has_ended: bool = True) -> tuple[Lifeline, ...]:
     return tuple(Lifeline(name, 1_000 + ord(name), has_gone_on, has_ended) for name in names)
 
 
-def test_a_survivor_that_was_left_behind_distrusts_its_entries() -> None:
-    nodes = Nodes("ab")
-    nodes.update("a", lifelines=lifelines("b", has_gone_on=True, has_ended=False))
-    assert nodes.draft("a", alive="b") is None
-    alone = nodes.elect("a", dead="b")
-    assert (served(alone), alone.volatile.in_sync("ab")) == ({VOLATILE}, [])
-
-
 @pytest.mark.parametrize("has_gone_on", [False, True])
-def test_a_survivor_keeps_its_entries_only_if_the_others_crashed_in_its_term(has_gone_on: bool) -> None:
-    nodes = Nodes("abc")
-    nodes.update("a", lifelines=lifelines("bc", has_gone_on=has_gone_on))
-    if has_gone_on:  # They may have taken its vote, and would then restore their snapshots without it.
-        assert nodes.draft("a", stopped="bc") is None
-    alone = nodes.elect("a", stopped="bc", forgotten="bc" * has_gone_on)
-    assert ("a" in alone.volatile.disks) != has_gone_on
-    assert nodes.elect("a", stopped="bc").seats == alone.seats
-
-
-@pytest.mark.parametrize(
-    "fate", ["returns", "stops", "serves and stops", "is erased", "is replaced", "is forgotten"]
-)
-def test_volatile_entries_are_dropped_once_a_silent_half_is_lost(fate: str) -> None:
+def test_a_journaled_half_goes_on_only_if_the_other_has_crashed_in_its_term(has_gone_on: bool) -> None:
     nodes = Nodes("ab")
-    nodes.update("a", unreachable=frozenset("b"))
+    nodes.update("a", lifelines=lifelines("b", has_gone_on=has_gone_on))
+    alone = nodes.elect("a", stopped="b")
+    assert (DURABLE in served(alone), "a" in alone.volatile.disks) == (not has_gone_on, True)
+
+
+@pytest.mark.parametrize("fate", ["returns", "is erased", "is replaced", "is forgotten"])
+def test_volatile_entries_outlast_a_silent_half(fate: str) -> None:
+    nodes = Nodes("ab")
     nodes.elect("a", dead="b")
-    assert "a" in nodes.catch_up("a").volatile.disks
-    if "stops" in fate:
-        nodes.update("a", lifelines=lifelines("b", has_gone_on="serves" in fate))
-    if fate in ("stops", "is erased"):
+    nodes.catch_up("a")
+    if fate == "is erased":
         nodes.update("b", process=1, disk=2, vote=Vote())
-    present = {"serves and stops": "a", "is forgotten": "a", "is replaced": "ac"}.get(fate, "ab")
-    after = nodes.elect(
-        present, stopped="b" * (fate == "serves and stops"), forgotten="b" * (fate == "is forgotten")
-    ).volatile
-    assert ("a" in after.disks, after.rivals) == (fate in ("returns", "stops"), frozenset())
-
-
-def test_the_rest_of_a_returning_half_is_awaited_only_while_a_member_reaches_it() -> None:
-    nodes = Nodes("abcd")
-    nodes.elect("cd", dead="ab")
-    nodes.elect("ab", dead="cd")
-    nodes.update("ab", unreachable=frozenset("d"))
-    assert nodes.elect("abc").volatile.disks
-    nodes.update("c", unreachable=frozenset("d"))
-    assert not nodes.elect("abc").volatile.disks
-
-
-def test_a_returning_node_shows_that_its_half_has_not_served() -> None:
-    nodes = Nodes("abcd")
-    nodes.elect("ab", dead="cd")
-    nodes.update("abc", unreachable=frozenset("d"))
-    assert nodes.elect("abc").volatile.disks
+    present = {"is forgotten": "a", "is replaced": "ac"}.get(fate, "ab")
+    assert "a" in nodes.elect(present, forgotten="b" * (fate == "is forgotten")).volatile.disks
 
 
 @pytest.mark.parametrize(("accuser", "accused"), [("a", "b"), ("b", "a")])
@@ -320,13 +268,14 @@ def test_a_cut_link_excludes_one_end_and_never_the_other_in_turn() -> None:
 
 def test_messages_and_statuses_survive_their_encoding() -> None:
     nodes = Nodes("abcd")
+    nodes.update("a", progress=Progress(has_unsent=True))
     proposal = nodes.elect("abe", alive="cd")
     nodes.update(
         "a", entries=7, unreachable=frozenset("cd"), restored=9, progress=Progress(True, 3, False, True)
     )
     nodes.update("b", place=None, is_leaving=True, is_vote_saved=False, progress=Progress(dropped_hints=True))
     nodes.update("c", lifelines=lifelines("d"), has_journal_gap=True, completions_lost_ms=5)
-    nodes.update("d", trusts_snapshot=True)
+    nodes.update("d", progress=Progress(has_unsent=True))
     for status in nodes.statuses.values():
         assert codec.status_from_proto(codec.status_to_proto(status), 0) == status
     for message in (
@@ -339,7 +288,7 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
 
 def test_a_journal_gap_counts_although_the_node_restarted_without_a_quorum() -> None:
     nodes = Nodes("abc")
-    nodes.update("a", process=1, has_journal_gap=True)
+    nodes.update("a", process=1, has_journal_gap=True, is_new=True)
     assert served(nodes.elect("a")) == {VOLATILE}
     nodes.update("b", process=2)
     placements = nodes.elect("ab").placements

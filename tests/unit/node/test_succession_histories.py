@@ -118,7 +118,9 @@ class History:
 
     def start(self, name: str) -> None:
         disk, place = self.disks[name], RingMember(name, "", 1, "", 4, 2)
-        self.running[name] = Status(next(self.ids), disk.id, place, guarantees=frozenset(Guarantee))
+        self.running[name] = Status(
+            next(self.ids), disk.id, place, guarantees=frozenset(Guarantee), is_new=True
+        )
         self.vote(name, disk.vote)
 
     def start_all(self) -> None:
@@ -200,6 +202,7 @@ class History:
             dead=absent if self.chance(0.4) else frozenset(),
             forgotten=frozenset(wiped if may_forget and (is_calm or self.chance(self.forget_rate)) else ()),
             stopped=absent.difference(self.running),
+            is_needed=self.chance(0.3),
         )
 
     def propose(self, reached: list[str], *, is_calm: bool) -> bool:
@@ -229,7 +232,9 @@ class History:
         for name in participants:
             promise = self.running[name].vote._replace(promised=term)
             self.vote(name, Vote(term, proposal, name in committing) if name in accepting else promise)
-            self.update(name, progress=Progress())
+            self.update(
+                name, progress=Progress(), is_new=self.running[name].is_new and name not in committing
+            )
         groups = {"accept": accepting, "commit": committing, "dead": survey.dead, "forget": survey.forgotten}
         outcome = " ".join(f"{label}={''.join(sorted(names))}" for label, names in groups.items() if names)
         self.log.append(f"term {number} of {''.join(participants)}: {outcome}; {outline(proposal)}")

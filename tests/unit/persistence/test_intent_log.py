@@ -197,7 +197,7 @@ async def test_a_change_of_the_journal_mode_needs_a_snapshot(data: Path, saved: 
     for _ in range(2):
         async with killed(data, "write") as node:
             assert node.held() == KEYS[1:]
-            assert node.node.agreement.has_journal_gap == (saved != "write")
+            assert node.node.agreement.recovered.has_journal_gap == (saved != "write")
 
 
 async def test_a_folder_renamed_after_a_power_cut_is_no_backup(

@@ -72,7 +72,7 @@ async def test_changed_files_are_reported_as_a_gap(tmp_path: Path, change: str) 
         max(folder.glob(change)).unlink()
     for _ in range(2):  # Also after a snapshot, as long as the cluster has not heard of the gap.
         async with life(tmp_path) as node:
-            assert node.node.agreement.has_journal_gap == bool(change)
+            assert node.node.agreement.recovered.has_journal_gap == bool(change)
             await node.snapshot()
 
 

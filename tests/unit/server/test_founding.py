@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from cacheservice import Client
+from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.operations import Change
 from cacheservice.persistence.files import UnusableFiles, unused_journaled_folders
 from cacheservice.server import app
@@ -37,14 +38,13 @@ def durable(tmp_path: Path) -> dict[str, Any]:
     return {"data_dir": tmp_path, "journal": "write"}
 
 
-@pytest.mark.parametrize("kind", ["journal", "strict", "snapshots"])
+@pytest.mark.parametrize("kind", ["journal", "strict"])
 async def test_empty_nodes_wait_for_a_silent_seed(
     stack: AsyncExitStack, durable: dict[str, Any], kind: str
 ) -> None:
     kinds: dict[str, dict[str, Any]] = {
         "journal": durable,
         "strict": {"consistency": "strict"},
-        "snapshots": {"data_dir": durable["data_dir"]},
     }
     settings = kinds[kind]
     one, _ = await joining(stack, node_id="n1", seeds=[NOBODY], **settings)
@@ -54,27 +54,29 @@ async def test_empty_nodes_wait_for_a_silent_seed(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_data", [False, True])
-async def test_a_node_serves_alone_only_once_silent_seeds_have_closed_their_ports(
-    stack: AsyncExitStack, tmp_path: Path, has_data: bool, monkeypatch: pytest.MonkeyPatch
+async def test_a_node_that_starts_beside_a_silent_seed_is_a_minority_until_the_port_is_closed(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cacheservice.server.peers.gossip._SEND_TIMEOUT_SECONDS", 0.5)
-    if has_data:
-        async with LocalCluster(data_dir=tmp_path):
-            pass
+    monkeypatch.setattr(app, "SEED_WAIT_MS", 0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         seeds = [NOBODY, f"127.0.0.1:{silent.getsockname()[1]}"]
-        server, _ = await joining(stack, node_id="n1", seeds=seeds, data_dir=tmp_path if has_data else None)
-        assert f"waits for {seeds[1]}," in await refused(server)
-    await until(server._node.ownership.is_serving)
+        node = (await joining(stack, node_id="n1", seeds=seeds))[0]._node
+        await until(node.ownership.is_serving)
+        assert node.ownership.is_minority
+        assert seeds[1] in node.agreement.silent_seeds
+    await until(lambda: not node.ownership.is_minority)
 
 
-async def test_pods_with_volumes_found_no_cluster_without_pod_0(
-    stack: AsyncExitStack, tmp_path: Path
+@pytest.mark.parametrize("has_volumes", [False, True])
+async def test_a_pod_waits_for_pod_0(
+    stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_volumes: bool
 ) -> None:
-    one, _ = await joining(stack, node_id="pod-1", ordinal=1, data_dir=tmp_path, warmup_timeout_seconds=0)
-    assert "waits for pod-0," in await refused(one)
-    await joining(stack, node_id="pod-0", ordinal=0, data_dir=tmp_path, seeds=[address_of(one)])
+    monkeypatch.setattr(app, "SEED_WAIT_MS", 600_000)
+    data_dir = tmp_path if has_volumes else None
+    one, _ = await joining(stack, node_id="pod-1", ordinal=1, data_dir=data_dir)
+    assert "waits some seconds for pod-0," in await refused(one)
+    await joining(stack, node_id="pod-0", ordinal=0, data_dir=data_dir, seeds=[address_of(one)])
     await until(one._node.ownership.is_serving)
 
 
@@ -94,26 +96,27 @@ async def test_a_statefulset_whose_ordinals_start_above_0_founds_a_cluster(
     await until(first._node.ownership.is_serving)
 
 
-def test_the_initial_nodes_follow_from_the_name_of_a_pod_with_a_volume(tmp_path: Path) -> None:
+def test_the_initial_nodes_follow_from_the_name_of_a_pod(tmp_path: Path) -> None:
     def ids(node_id: str, ordinal: int, **others: Any) -> tuple[str, ...]:
         return Settings(node_id=node_id, ordinal=ordinal, data_dir=tmp_path, **others).initial_node_ids
 
     assert ids("a-2-12", 12) == ("a-2-0", "a-2-1", "a-2-2")
     assert ids("a-2-w3", 2, initial_pods="0") == ("a-0-w0",)
     assert ids("b.eu-w1", 7, initial_pods="a-5,b.eu") == ("a-5-w0", "b.eu-w0")
-    assert not Settings(node_id="a-2", ordinal=2).initial_node_ids
+    assert Settings(node_id="a-2", ordinal=2).initial_node_ids == ("a-0", "a-1", "a-2")
+    assert not Settings(node_id="a", ordinal=2).initial_node_ids
     with pytest.raises(ValueError, match="at least 1"):
         ids("a-2", 2, initial_pods="")
     with pytest.raises(ValueError, match="ends in -2"):
         Settings(node_id="a", ordinal=2, data_dir=tmp_path)
 
 
-@pytest.mark.parametrize("settings", [{"seeds": [NOBODY]}, {"ordinal": 1, "warmup_timeout_seconds": 0}])
+@pytest.mark.parametrize("settings", [{"seeds": [NOBODY]}, {"ordinal": 1}])
 async def test_the_round_that_admits_a_node_checks_the_seeds_itself(
     stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(app, "reason_to_wait", lambda *_: asyncio.sleep(0, ""))
-    server, _ = await joining(stack, node_id="n-1", data_dir=tmp_path, **settings)
+    monkeypatch.setattr(app, "reason_to_wait", lambda *_, **__: asyncio.sleep(0, ""))
+    server, _ = await joining(stack, node_id="n-1", data_dir=tmp_path, journal="write", **settings)
     await until(lambda: bool(server._node.ring.members))
     assert not await server._node.agreement._review()
     assert not server._node.ownership.term
@@ -170,7 +173,7 @@ async def test_copied_files_replace_journaled_entries_but_a_later_cluster_does_n
         Change.of("deleted", Entry(b"", founded + 1, now, absent=True)),
         Change.of("added", Entry(b"new", founded + 1, now)),
     ]
-    assert [each.key for each in node.reconciliation.apply(offers, adds=True)] == ["copied", "added"]
+    assert [each.key for each in node.reconciliation.apply(offers, OfferKind.FOREIGN)] == ["copied", "added"]
     assert "discarding 2 writes" in caplog.text
 
 

@@ -9,7 +9,7 @@ from typing import Any, Self
 import pytest
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.node.cluster.configuration import Message, Status, Step
+from cacheservice.node.cluster.configuration import Message, Recovered, Status, Step
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import (
     TO_LOAD,
@@ -282,7 +282,7 @@ async def test_a_region_warms_itself_although_its_first_term_is_never_committed(
 
     async def lose_first_acceptance(self: Any, node_id: str, message: Message, **options: Any) -> Status:
         for node in world.clusters["us"].nodes.values():
-            node.agreement.restored = restored
+            node.agreement.recovered = Recovered(restored)
         if message.step is Step.ACCEPT and not lost:
             lost.append(message.proposal.first_version)
             raise PeerUnreachable(node_id, "no response", maybe_executed=True)

@@ -81,14 +81,14 @@ async def test_a_journaled_write_fails_if_a_replica_rejects_it() -> None:
     assert cluster.holders(KEY) == {"n2", "n3"}
 
 
-async def test_a_lone_node_offers_a_write_that_found_its_key_evicted() -> None:
+async def test_a_lone_node_offers_a_deletion_that_found_its_key_evicted() -> None:
     ring = Ring([RingMember("n1"), RingMember("n2")])
     key = keys_owned_by("n1", "n2", ring=ring)[0]
     cluster = await Cluster(ring).start()
     await cluster.write("n1", key, b"old")
     await cluster.split("n2")
     cluster.nodes["n2"].shard.store.drop(key)
-    assert not isinstance(await cluster.one("n2", Touch(key, 1)), CacheServiceError)
+    assert not isinstance(await cluster.one("n2", Delete(key)), CacheServiceError)
     await cluster.heal()
     assert await cluster.values("n1", [key]) == [None]
 

@@ -11,7 +11,7 @@ import pytest
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.operations import Delete, Increment, IncrementResult, Operation, Set, Touch
-from cacheservice.node.replication.repair import Reconciliation
+from cacheservice.node.replication.reconciliation import Reconciliation
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.origins import MAX_ANNOUNCED
 from cacheservice.node.shard.tombstones import FENCE_MS, Applied, Fence, FenceKind
@@ -161,7 +161,7 @@ async def test_no_edit_saves_what_the_other_side_has_removed(
     await asyncio.sleep(0.2)
     assert not isinstance(await cluster.one(editor, edit), Exception)
     await cluster.heal()
-    assert not has_old_contents(cluster)
+    assert has_old_contents(cluster) == (removal == "swap" and remover == LOSER)  # That is an edit too.
 
 
 @pytest.mark.parametrize("editor", [WINNER, LOSER])

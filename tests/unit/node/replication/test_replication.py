@@ -103,6 +103,10 @@ async def test_an_offer_replaces_a_replica_whose_primary_has_evicted_the_entry(c
     assert "n1" in cluster.holders(KEYS[0])
     cluster.cut_off.clear()
     cluster.gossip()
-    await cluster.until(lambda: cluster.nodes["n2"].replicator.forked.times.keys().isdisjoint(KEYS))
+    await cluster.until(
+        lambda: (
+            not (cluster.nodes["n2"].replicator.forked.keys or cluster.nodes["n2"].reconciliation.is_pending)
+        )
+    )
     cluster.crash("n3")
-    assert await cluster.values("n1", KEYS[:1]) == [None]
+    assert await cluster.values("n1", KEYS[:1]) == [b"new"]

@@ -1,0 +1,82 @@
+"""Whether the nodes that can reach each other may serve: one function for each guarantee.
+
+succession.py counts the votes. tests/simulation/scenarios has a story for each rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+
+from cacheservice.node.shard.namespaces import Guarantee
+
+
+class Quorum(IntEnum):
+    NONE = 0
+    HALF = 1
+    """Reads and plain writes are served. As many other nodes may be doing the same."""
+    MINORITY = 2
+    """Everything is served, and the written keys are listed for a merge."""
+    MAJORITY = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """The votes of one set of voters for the next term."""
+
+    voters: int
+    """Without those whose disks are given up."""
+    votes: int
+    silent: int
+    """The absent voters that may be running."""
+    is_needed: bool = False
+    """Whether the participants have waited long enough for the silent voters; see `Survey.is_needed`."""
+    continues: bool = False
+    """Whether the last term had no majority, and all its members take part."""
+    has_unsaved_votes: bool = False
+    """Whether one of several participants is a voter that cannot save its vote."""
+    has_witness: bool = False
+    """Whether a voter has been a member since the last quorum, and no absent one has gone on without it."""
+
+    @property
+    def is_majority(self) -> bool:
+        return 2 * self.votes > self.voters or not self.voters
+
+
+def default_quorum(tally: Tally) -> Quorum:
+    """Whoever is alive serves, but waits first if a larger side may be serving.
+
+    Otherwise a node that is unplugged for some seconds would begin counters and locks anew.
+    """
+    if tally.is_majority:
+        return Quorum.MAJORITY
+    if tally.is_needed or tally.votes > tally.silent or not tally.silent:
+        return Quorum.MINORITY
+    return Quorum.HALF if tally.votes == tally.silent else Quorum.NONE
+
+
+def journaled_quorum(tally: Tally) -> Quorum:
+    """A half may go on if the other half has certainly stopped. Any later majority overlaps with it.
+
+    Two halves do not overlap. Without a witness, a and b of four could acknowledge a write and stop, and
+    c and d could restart and acknowledge another.
+    """
+    if tally.is_majority:
+        return Quorum.MAJORITY
+    if tally.has_unsaved_votes:
+        return Quorum.NONE  # After a restart, that voter would continue an earlier half.
+    is_surviving_half = 2 * tally.votes == tally.voters and not tally.silent and tally.has_witness
+    return Quorum.MINORITY if is_surviving_half or tally.continues else Quorum.NONE
+
+
+def strict_quorum(tally: Tally) -> Quorum:
+    """Only a majority serves."""
+    return Quorum.MAJORITY if tally.is_majority else Quorum.NONE
+
+
+QUORUMS: Mapping[Guarantee, Callable[[Tally], Quorum]] = {
+    Guarantee.VOLATILE: default_quorum,
+    Guarantee.DURABLE: journaled_quorum,
+    Guarantee.STRICT: strict_quorum,
+}

@@ -1,0 +1,124 @@
+"""Lists the keys that a side without a majority writes, so that reconciliation.py can merge it with another.
+
+A plain write or a deletion *replaces* whatever the other side has. An *edit*, such as an increment, a touch
+or a conditional write, holds only for the version that it began with.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from cacheservice.clock import Clock
+from cacheservice.node.budgets import text_bytes
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.operations import WRITE, Change, Transaction
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.shard import Shard
+
+MAX_FORKED_BYTES = 32 << 20
+LISTED_BYTES: Final = 160
+"""Approximate size of a listed key, without its text."""
+
+
+class Listed:
+    """What this side has done to a key."""
+
+    __slots__ = ("base", "replaced_at")
+
+    def __init__(self, base: int) -> None:
+        self.base = base
+        """The key's version before the first write; 0 if this node had none."""
+        self.replaced_at: int | None = None
+        """The `Clock.now_ms` of the last plain write or deletion; None if there were only edits."""
+
+
+class ForkedWrites:
+    """The keys that this node has written as their primary, or as a replica: the primary may be lost."""
+
+    def __init__(self, shard: Shard, clock: Clock, ownership: Ownership) -> None:
+        self.is_listing = False
+        """Whether default keys are listed in this term; see `Configuration.listed_since`."""
+        self.has_gap = False
+        """Whether more keys were written than fit into MAX_FORKED_BYTES."""
+        self.keys: dict[str, Listed] = {}
+        self._is_complete = False
+        """Whether this node has received all writes of its keys since the last majority."""
+        self._max_bytes = MAX_FORKED_BYTES
+        self._bytes = 0
+        self._shard = shard
+        self._clock = clock
+        self._ownership = ownership
+
+    def term_began(self, *, has_rejoined: bool) -> None:
+        current, served = self._ownership.configuration, self._ownership.served_under
+        self.is_listing = current.listed_since > 0
+        self._is_complete = current.listed_since == current.first_version or (
+            self._is_complete and not has_rejoined and current.keeps_members_of(served)
+        )
+        if not (self.is_listing or self._ownership.is_minority):
+            self.take()
+
+    def take(self) -> dict[str, Listed]:
+        """Returns the list, and begins an empty one."""
+        keys, self.keys = self.keys, {}
+        self._bytes, self.has_gap, self._is_complete = 0, False, False
+        return keys
+
+    def lists(self, key: str) -> bool:
+        return self.is_listing and self._shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
+
+    def is_untouched(self, key: str) -> bool:
+        """Whether this side has certainly not written a key of this node since the last majority."""
+        return self._is_complete and not self.has_gap and key not in self.keys
+
+    def has_begun_anew(self, key: str) -> bool:
+        """Whether this side has only edited the key, and began without an entry."""
+        listed = self.keys.get(key)
+        return self._is_complete and listed is not None and not listed.base and listed.replaced_at is None
+
+    def edited(self, key: str) -> None:
+        """Lists a key. Call it before the key is written."""
+        if self.lists(key):
+            self._add(key)
+
+    def replaced(self, key: str, time: int) -> None:
+        listed = self._add(key)
+        if listed is not None and (listed.replaced_at is None or listed.replaced_at < time):
+            listed.replaced_at = time
+
+    def mark_transaction(self, operation: Transaction, changes: Sequence[Change], replaced: set[str]) -> None:
+        """Marks the `replaced` keys' changes. A retry is not run again, so all its deletions count."""
+        for change in changes:
+            is_repeated = operation.first_sent_at is not None and change.key in operation.writes
+            if change.key in replaced or (is_repeated and change.kind == WRITE and not change.size):
+                change.mark_replacing()
+
+    def committed(self, changes: Sequence[Change], began: int) -> None:
+        """Lists a primary's changes. For a journaled key, any write replaces the other side's."""
+        for change in changes:
+            is_durable = self._shard.namespaces.awaits_disk(change.key)
+            if (change.delta or change).kind == WRITE if is_durable else change.replaces:
+                self.replaced(change.key, began)
+
+    def received(self, changes: Sequence[Change]) -> None:
+        """Lists a replica's changes, before it stores them.
+
+        Journaled keys are left to the primary: a replica that has dropped its copy would offer a deletion.
+        """
+        for change in changes:
+            if change.replaces and self.lists(change.key):
+                self.replaced(change.key, self._clock.now_ms())
+            else:
+                self.edited(change.key)
+
+    def _add(self, key: str) -> Listed | None:
+        listed = self.keys.get(key)
+        if listed is None:
+            size = LISTED_BYTES + text_bytes(key)
+            if self._bytes + size > self._max_bytes:
+                self.has_gap = True
+                return None
+            self._bytes += size
+            listed = self.keys[key] = Listed(self._shard.version(key))
+        return listed

@@ -1,0 +1,337 @@
+"""Merges the sides of a partition: the loser offers its writes to the winner's primaries.
+
+For default keys, as in tests/model/merge.pml:
+
+- A plain write or a deletion removes an older value, and anything that may derive from one. Ages are
+  compared, not versions, so clocks need not agree.
+- An edit counts only if the winner still has the version that it began with.
+- A missing entry stays missing, because it may have had a later write. Only a winner that is a minority can
+  rule that out, by its own list. It gets the entries of which it had no copy.
+
+For a journaled key, the more recent write wins. A deleted, expired or evicted entry is offered as a negative
+entry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from itertools import islice
+
+from cacheservice.clock import LOGICAL_BITS, Clock
+from cacheservice.errors import NotReady, ResourceExhausted, format_key
+from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED
+from cacheservice.node.cluster.ownership import Layout, Ownership
+from cacheservice.node.cluster.peers import timeout_for_size_ms
+from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Transport
+from cacheservice.node.operations import Change
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches
+from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
+from cacheservice.node.replication.forked_writes import ForkedWrites, Listed
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Entry, pack
+
+_log = logging.getLogger(__name__)
+
+NO_BASE = 1
+"""The origin of an offered edit that began without an entry. A plain write is offered with none."""
+
+
+class _Verdict(Enum):
+    KEEP = auto()
+    TAKE = auto()
+    REMOVE = auto()
+    STAY_MISSING = auto()
+
+
+class Reconciliation:
+    """Both sides of a merge: `deliver` makes this node's offers, and `apply` judges another's."""
+
+    def __init__(
+        self,
+        node_id: str,
+        shard: Shard,
+        clock: Clock,
+        transport: Transport,
+        ownership: Ownership,
+        forked: ForkedWrites,
+        transfer: Transfer,
+    ) -> None:
+        self._node_id = node_id
+        self._shard = shard
+        self._clock = clock
+        self._transport = transport
+        self._ownership = ownership
+        self._forked = forked
+        self._transfer = transfer
+        self._diverged_at = 0
+        """The version from which the cluster lacks this node's writes; 0 if it has them all."""
+        self._lists: list[dict[str, Listed]] = []
+        """The written keys that are yet to be offered, for each partition that this node has lost."""
+        self._copies_of: Layout | None = None
+        """While this node has copies to offer, the layout under which they were up to date."""
+        self._copies_position = 0
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether this node has entries to offer. They must not be overwritten or dropped until then."""
+        return self._diverged_at > 0 or self._copies_of is not None
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether this node has forgotten a write or an invalidation that it made without a majority."""
+        placed = self._ownership.served_under.placements.get(Guarantee.VOLATILE)
+        if placed is None or not placed.is_minority:
+            return False
+        return self._forked.has_gap or self._shard.fences.forgotten > placed.forks[-1]
+
+    def offer_all(self) -> None:
+        """Has all entries offered once the node is a member, because they come from files without a vote."""
+        self._diverged_at = SEPARATELY_FOUNDED
+
+    def term_began(self) -> int:
+        """Returns the version from which the new term lacks this node's writes; 0 if it has them all."""
+        current, served = self._ownership.configuration, self._ownership.served_under
+        if not self._ownership.joined:
+            return 0
+        own = served.placements
+        points = (own[each].diverged_at(current.placements[each]) for each in own.keys() & current.placements)
+        if since := min(filter(None, points), default=0):
+            self._diverged_at = min(self._diverged_at or since, since)
+            self._lists.append(self._forked.take())
+        has_rejoined = self._ownership.joined > served.term
+        if has_rejoined and current.wants_copies_of(served) and self._copies_of is None:
+            self._copies_of, self._copies_position = Layout(served, Guarantee.VOLATILE), 0
+        self._forked.term_began(has_rejoined=has_rejoined)
+        return since
+
+    # The loser.
+
+    async def deliver(self, *, is_restoring: bool) -> None:
+        """Makes the pending offers. Call it until none `is_pending`. Raises PeerUnreachable or NotReady."""
+        since = self._diverged_at
+        kind = OfferKind.FOREIGN if since == SEPARATELY_FOUNDED else OfferKind.WRITES
+        while self._lists:
+            await self._offer_listed(self._lists[0], kind)
+            del self._lists[0]
+        # The list may be incomplete. Volatile entries are flushed then, but journaled ones stay.
+        if kind is OfferKind.FOREIGN or (
+            since and Guarantee.DURABLE in self._ownership.served_under.placements
+        ):
+            if is_restoring:
+                return
+            await self._offer_all_since(since, kind)
+        if not self._lists:
+            self._diverged_at = 0
+        if self._copies_of is not None and not is_restoring:
+            await self._offer_copies(self._copies_of)
+            self._copies_of = None
+
+    async def _offer_listed(self, listed: dict[str, Listed], kind: OfferKind) -> None:
+        while part := list(islice(listed.items(), MAX_BATCH_KEYS)):
+            await self._offer(filter(None, (self._offer_of(*each) for each in part)), kind)
+            for key, _ in part:
+                del listed[key]
+
+    def _offer_of(self, key: str, listed: Listed) -> Change | None:
+        state, time = self._shard.state_of(key), listed.replaced_at
+        entry = state.entry or Entry(b"", state.version, self._clock.now_ms(), absent=True)
+        if time is None:
+            if state.version <= listed.base or not (listed.base or state.size):
+                return None  # No edit has changed anything.
+            entry.origin = listed.base or NO_BASE
+        elif self._is_volatile(key):
+            entry.created, entry.origin = min(entry.created, time), 0
+        elif entry.absent:
+            entry.created = time
+        return Change.of(key, entry)
+
+    async def _offer_all_since(self, since: int, kind: OfferKind) -> None:
+        def is_offered(change: Change) -> bool:
+            is_listed = kind is OfferKind.WRITES and self._is_volatile(change.key)
+            return since <= change.version < self._ownership.stale_below and not is_listed
+
+        await self._offer(self._as_deletions(filter(is_offered, self._shard.removals())), kind)
+        for _, found in self._shard.store.walk():
+            await self._offer(filter(is_offered, self._shard.changes_in(found)), kind)
+            await asyncio.sleep(0)
+
+    def _as_deletions(self, removals: Iterable[Change]) -> Iterator[Change]:
+        offset = self._clock.now_ms() - self._clock.wall_ms()
+        for each in removals:
+            time = (each.version >> LOGICAL_BITS) + offset
+            yield Change.of(each.key, Entry(b"", each.version, time, absent=True))
+
+    async def _offer_copies(self, layout: Layout) -> None:
+        """Offers the entries that were up to date here, and of which the primary has another version."""
+        ownership = self._ownership
+        for position, found in self._shard.store.walk(self._copies_position):
+            if not ownership.configuration.may_be_split:
+                return
+            copies = [
+                each
+                for each in self._shard.changes_in(found)
+                if each.version < ownership.stale_below
+                and self._is_volatile(each.key)
+                and self._node_id in layout.holders(each.key).in_sync
+            ]
+            for batch, _ in batches(copies):
+                for primary, changes in self._by_primary(batch).items():
+                    differing = await self._transfer.differing(primary, changes, ownership.term)
+                    await self._offer(differing, OfferKind.COPIES)
+            self._copies_position = position
+            await asyncio.sleep(0)
+
+    async def _offer(self, changes: Iterable[Change], kind: OfferKind) -> None:
+        for batch, size in batches(changes):
+            for primary, offers in self._by_primary(batch).items():
+                timeout_ms = timeout_for_size_ms(TIMEOUT_MS, size)
+                await self._transport.offer(primary, offers, kind=kind, timeout_ms=timeout_ms)
+
+    def _by_primary(self, changes: Iterable[Change]) -> dict[str, list[Change]]:
+        """Groups the changes by the other nodes that are their primaries. Raises PeerUnreachable."""
+        by_primary: dict[str, list[Change]] = {}
+        for change in changes:
+            primary = self._ownership.holders(change.key).primary
+            if primary and primary != self._node_id:
+                by_primary.setdefault(primary, []).append(change)
+            elif not primary and not self._ownership.configuration.is_whole:
+                raise PeerUnreachable(change.key, "has no primary yet", maybe_executed=False)
+        return by_primary
+
+    def _is_volatile(self, key: str) -> bool:
+        return self._shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
+
+    # The winner.
+
+    def apply(self, offers: Sequence[Change], kind: OfferKind) -> list[Change]:
+        """Applies the offers that count, and returns the changes to commit.
+
+        Raises NotReady unless this node is the primary.
+        """
+        if not self._ownership.may_serve([offer.key for offer in offers]):
+            raise NotReady("this node is not the primary of these keys")
+        shard, changes = self._shard, []
+        discarded: list[str] = []
+        for offer in offers:
+            key, theirs, ours = offer.key, offer.entry, shard.state_of(offer.key).entry
+            guarantee = shard.namespaces.of(key).guarantee
+            if theirs is None or guarantee is Guarantee.STRICT or (ours and ours.version == theirs.version):
+                continue
+            is_fork = guarantee is Guarantee.VOLATILE and kind is not OfferKind.FOREIGN
+            is_plain = is_fork and kind is OfferKind.WRITES and not theirs.origin
+            if kind is OfferKind.FOREIGN:
+                verdict = self._judge_foreign(key, ours, theirs, discarded)
+            elif kind is OfferKind.COPIES:
+                verdict = self._judge_copy(key, ours, theirs)
+            else:
+                verdict = (self._judge_default if is_fork else self._judge_journaled)(key, ours, theirs)
+            if verdict is _Verdict.KEEP:
+                continue
+            if kind is OfferKind.WRITES:
+                self._forked.edited(key)  # This side may lose the next merge.
+            if verdict is _Verdict.STAY_MISSING:
+                change = self._confirm_missing(key)
+            else:
+                is_taken = verdict is _Verdict.TAKE and not self._is_invalidated(key, ours, theirs, is_fork)
+                change = self._replace(key, theirs if is_taken else None, is_fork)
+            if is_plain and self._forked.is_listing:
+                change.mark_replacing()
+            changes.append(change)
+        if discarded:
+            _log.warning(
+                "discarding %d writes of a separately founded cluster, because this one has journaled "
+                "entries for their keys, such as %s",
+                len(discarded),
+                ", ".join(map(format_key, discarded[:10])),
+            )
+        return changes
+
+    def _judge_default(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
+        # Either side may have loaded from a lagging origin, unaware of the other's settle window.
+        take = _Verdict.REMOVE if self._shard.namespaces.of(key).settle_ms else _Verdict.TAKE
+        if ours is None:
+            return take if self._may_add(key) else _Verdict.STAY_MISSING
+        if theirs.origin:
+            return take if theirs.origin == ours.version else _Verdict.KEEP
+        if take is _Verdict.REMOVE:
+            return take
+        is_known = self._shard.origins.is_known(ours)
+        began_after_heal = is_known and (ours.origin or ours.version) >= self._ownership.first_version
+        if ours.origin == theirs.version or began_after_heal:
+            return _Verdict.KEEP
+        if _valid_at(theirs) > _valid_at(ours):
+            return take
+        return _Verdict.KEEP if is_known and not ours.origin else _Verdict.REMOVE
+
+    def _judge_copy(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
+        """A counter or a lock that this minority has begun anew gives way to the majority's."""
+        is_taken = ours is not None and ours.origin == theirs.version
+        if self._forked.has_begun_anew(key) and not is_taken:
+            self._forked.keys[key].base = theirs.version
+            return _Verdict.TAKE
+        return _Verdict.TAKE if ours is None and self._may_add(key) else _Verdict.KEEP
+
+    def _may_add(self, key: str) -> bool:
+        shard = self._shard
+        return self._forked.is_untouched(key) and not (shard.knows(key) or shard.leases.is_held(key))
+
+    def _judge_journaled(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
+        take = _Verdict.REMOVE if self._shard.namespaces.of(key).settle_ms else _Verdict.TAKE
+        if ours is None:
+            is_deleted = self._shard.tombstones.may_be_deleted_since(key, _valid_at(theirs))
+            return _Verdict.STAY_MISSING if is_deleted else take
+        return take if take is _Verdict.REMOVE or _valid_at(theirs) > _valid_at(ours) else _Verdict.KEEP
+
+    def _judge_foreign(self, key: str, ours: Entry | None, theirs: Entry, discarded: list[str]) -> _Verdict:
+        """Another cluster began its keys anew, so only files from before this one replace durable entries."""
+        if ours is None:
+            return _Verdict.TAKE if self._shard.version(key) < theirs.version else _Verdict.STAY_MISSING
+        if _valid_at(theirs) <= _valid_at(ours):
+            return _Verdict.KEEP
+        if not self._is_volatile(key) and theirs.version > self._ownership.configuration.volatile.forks[0]:
+            discarded.append(key)
+            return _Verdict.KEEP
+        return _Verdict.TAKE
+
+    def _is_invalidated(self, key: str, ours: Entry | None, theirs: Entry, is_fork: bool) -> bool:
+        """Whether a fence covers the offered entry, or one that is forgotten may have."""
+        fences, written = self._shard.fences, theirs.origin or theirs.version
+        if self._is_volatile(key):  # The other side's clock may be ahead of this side's fences.
+            age_ms = self._clock.now_ms() - _valid_at(theirs)
+            written = min(written, max(1, self._clock.wall_ms() - age_ms) << LOGICAL_BITS)
+        forgotten = fences.forgotten_for(key, theirs.tags)
+        is_next_version = ours is not None and theirs.origin == ours.version
+        if not is_fork or is_next_version or forgotten < self._ownership.configuration.listed_since:
+            forgotten = 0  # The other side has applied that fence, or the entry here has survived it.
+        return max(fences.above(key, theirs.tags), forgotten) >= written
+
+    def _confirm_missing(self, key: str) -> Change:
+        shard = self._shard
+        shard.block_restore(key)
+        if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
+            shard.leases.settle(key, shard.next_version())
+        return shard.state_of(key)  # A replica may have an entry that was evicted here.
+
+    def _replace(self, key: str, entry: Entry | None, is_fork: bool) -> Change:
+        """Stores the other side's entry under a new version, or deletes the key."""
+        shard, now, version, stored = self._shard, self._clock.now_ms(), self._shard.next_version(), None
+        if entry is not None and not entry.absent:
+            # Each of the other side's holders offers the entry. The origin shows that it has been taken.
+            entry.origin = entry.version if is_fork and entry.version < version else 0
+            entry.version = version
+            with suppress(ResourceExhausted):
+                stored = shard.put(key, version, pack(entry))
+        if stored is None:
+            shard.remove(key, version)
+        shard.completions.lose(key, version, now)
+        return Change(key, version, stored, completions=shard.completions.unchanged(key, now))
+
+
+def _valid_at(entry: Entry) -> int:
+    """Returns when the entry was written or, if it was loaded, when the load began."""
+    return entry.created - (0 if entry.collection else entry.load_ms)
