@@ -1277,10 +1277,13 @@ class AgreeRequest(_message.Message):
     BALLOT_FIELD_NUMBER: _builtins.int
     PARTICIPANTS_FIELD_NUMBER: _builtins.int
     PROPOSAL_FIELD_NUMBER: _builtins.int
+    IS_POLL_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term of the sender's committed configuration."""
     ballot: _builtins.int
     """Above 0: asks the receiver to stop serving, and to promise to accept no lower term than this one."""
+    is_poll: _builtins.bool
+    """True if the sender asks all nodes for their statuses, and will propose a term if one is due."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
@@ -1301,10 +1304,11 @@ class AgreeRequest(_message.Message):
         ballot: _builtins.int = ...,
         participants: _abc.Iterable[_builtins.str] | None = ...,
         proposal: _configuration_pb2.Configuration | None = ...,
+        is_poll: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot", b"ballot", "header", b"header", "participants", b"participants", "proposal", b"proposal", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot", b"ballot", "header", b"header", "is_poll", b"is_poll", "participants", b"participants", "proposal", b"proposal", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from itertools import count, permutations
+from itertools import count, permutations, product
 from pathlib import Path
 
 import pytest
@@ -96,6 +96,10 @@ class Story:
         for one, other in permutations(sides, 2):
             self.world.network.part(one, other)
 
+    async def delay(self, seconds: str, senders: str, receivers: str) -> None:
+        """Holds up the work between the nodes of two lists, but not their pings."""
+        self.world.delays |= dict.fromkeys(product(senders.split(","), receivers.split(",")), float(seconds))
+
     async def forget(self, node_id: str, *lost: str) -> None:
         host = self.world.nodes[node_id]
         assert await host.spawn(host.node.agreement.forget(lost))
@@ -110,6 +114,17 @@ class Story:
         until = now() + float(seconds)
         while now() < until:
             await asyncio.gather(asyncio.sleep(0.5), *(self.get(each, "unused") for each in nodes))
+
+    async def writes(self, seconds: str, *nodes: str) -> str:
+        """Writes 20 keys a second. Returns in how many seconds a write failed, or took over 0.3 s."""
+
+        async def write(number: int) -> int | None:
+            await asyncio.sleep(number / 20)
+            began, result = now(), await self.set(nodes[number % len(nodes)], f"written:{number}", "v")
+            return None if result == "ok" and now() - began < 0.3 else number // 20
+
+        bad = await asyncio.gather(*map(write, range(int(seconds) * 20)))
+        return f"{len(set(bad) - {None})} s bad"
 
     async def fill(self, node_id: str) -> None:
         for key in FILLED:

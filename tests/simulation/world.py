@@ -221,7 +221,8 @@ class SimNode(DirectTransport):
                 self.world.election.set()
             return await node.agreement.handle(self.node_id, message)
 
-        return await self._call(node_id, timeout_ms, handle)
+        self.world.agreement_messages += 1
+        return await self._call(node_id, timeout_ms, handle, is_small=True)
 
     @property
     def ring(self) -> Ring:
@@ -254,13 +255,17 @@ class SimNode(DirectTransport):
         for task in [*self.tasks, *self.node.coordinator.tasks]:
             task.cancel()
 
-    async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]]) -> T:
+    async def _call(
+        self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]], *, is_small: bool = False
+    ) -> T:
         """Has the node do the work, which it does even if this one no longer waits for it."""
         address = self.addresses.get(node_id)
         if address is None:
             raise PeerUnreachable(node_id, "unknown", maybe_executed=False)
 
         async def work_there(host: SimNode) -> T:
+            if not is_small and (seconds := self.world.delays.get((self.node_id, node_id))):
+                await asyncio.sleep(seconds)
             return await work(host.node)
 
         try:
@@ -439,6 +444,9 @@ class World:
         """Unexpected exceptions that ended tasks of nodes."""
         self.election = asyncio.Event()
         """Set whenever a node is asked to promise or accept a term."""
+        self.agreement_messages = 0
+        self.delays: dict[tuple[str, str], float] = {}
+        """By sender and receiver: the seconds for which all but the agreement's requests are held up."""
         self.has_evicted = False
         """Whether a node was seen to have had too little memory."""
         self._max_skew_ms = max_skew_ms

@@ -35,6 +35,7 @@ from cacheservice.node.cluster.joining import (
     missing_pods,
     needs_all_seeds,
 )
+from cacheservice.node.cluster.lateness import Lateness
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.succession import (
@@ -42,7 +43,7 @@ from cacheservice.node.cluster.succession import (
     changes_nothing,
     choose_participants,
     successor,
-    without_failing_disks,
+    without_unfit,
 )
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.shard.shard import Shard
@@ -125,6 +126,9 @@ class Agreement:
         """The nodes that did not respond to the last message, and for each whether its port is closed."""
         self.failing_disks: set[str] = set()
         """The nodes whose last status reported a failing or slow disk. Only operators are told."""
+        self.lateness = Lateness(peers.node_id)
+        self.slow_nodes: set[str] = set()
+        """The nodes that the last poll found accused of late work. Only operators are told."""
         self.has_quorum = True
         """False if the last attempt to change the configuration found too few nodes."""
         self.terms = 0
@@ -149,6 +153,8 @@ class Agreement:
         self._responded_at: dict[str, int] = {}
         """By node, when the latest message was sent that it has responded to."""
         self._suspects: set[str] = set()
+        self._polled_at = -_INFINITE_MS
+        """When another member last polled this node."""
         self._guarantees_digest = shard.namespaces.guarantees_digest()
         self._misconfigured: set[str] = set()
         self._ended_term = -1
@@ -174,6 +180,8 @@ class Agreement:
         """Reports that a node is late. It is excluded unless it responds to a ping quickly."""
         if node_id in self._ownership.configuration.members:
             self._suspects.add(node_id)
+            if node_id != self._node_id:
+                self.lateness.missed(node_id)
             self._needs_review.set()
 
     def end_term(self, term: int, node_id: str) -> None:
@@ -266,6 +274,10 @@ class Agreement:
             if message.term > self._ownership.term and sender in self._ownership.configuration.members:
                 self._ownership.lease_until = 0
             self._ping(sender)
+        if message.is_poll and self._ownership.joined and sender in self._ownership.configuration.members:
+            self._polled_at = self._clock.now_ms()
+            if self._ended_term != self._ownership.term:  # The status tells all other reasons for a term.
+                self._needs_review.clear()
         return self._status(message.term)
 
     def _status(self, known_term: int) -> Status:
@@ -294,6 +306,7 @@ class Agreement:
             self._replication.progress(),
             uncertain_ms=self.recovered.uncertain_ms,
             is_new=not self._ownership.served_under.joined(self._node_id, self.process),
+            accused=self.lateness.accused,
             guarantees_digest=self._guarantees_digest,
             completions_lost_ms=self._shard.completions.lost_ms(self._clock.now_ms()),
         )
@@ -353,6 +366,7 @@ class Agreement:
         if joined:
             ownership.served_under = configuration
         self._notify()
+        self._needs_review.clear()
         self.reconsider()
 
     def _renew_lease(self, confirmed_at: int) -> None:
@@ -389,6 +403,7 @@ class Agreement:
             self._stalled_until = now
         self._ticked_at = now
         self._note_clients(now)
+        self._judge_work(now)
         known, members = self._known_nodes(), self._ownership.configuration.members
         for node_id in self.unreachable.keys() - known:
             del self.unreachable[node_id]
@@ -411,6 +426,14 @@ class Agreement:
         if tick % QUORUM_RETRY_TICKS == 0 and (current.has_unsent or not current.has_all_quorums):
             if not (self._is_vote_saved or self._is_disk_stuck()):
                 self._keep(asyncio.create_task(self._save()))
+            self._needs_review.set()
+
+    def _judge_work(self, now: int) -> None:
+        seats, accused = self._ownership.configuration.seats, self.lateness.accused
+        self.lateness.tick({node_id: seat.process for node_id, seat in seats.items() if seat.joined}, now)
+        for node_id in sorted(self.lateness.accused - accused):
+            _log.warning("%s keeps holding up writes; check its network, processor and disk", node_id)
+        if self.lateness.accused != accused:
             self._needs_review.set()
 
     def _note_clients(self, now: int) -> None:
@@ -459,7 +482,7 @@ class Agreement:
             status = task.result()
             if (
                 status is None
-                or status.unreachable & members
+                or (status.unreachable | status.accused) & members
                 or status.progress.has_failing_disk
                 or not self._is_in_term(node_id, status)
             ):
@@ -555,6 +578,7 @@ class Agreement:
             or (progress.has_unsent and not current.has_unsent)
             or place != self._place_in(current.target)
             or not current.members.isdisjoint(self.unreachable)
+            or not current.members.isdisjoint(self.lateness.accused)
             or not current.members.isdisjoint(self._peers.view.left)
             or not self._excluded_since.keys().isdisjoint(self._dead() | self._overdue())
             or (current.is_whole and (progress.dropped_hints or (progress.is_caught_up and has_finished)))
@@ -584,10 +608,18 @@ class Agreement:
         return self._clients_seen is not None and self._clients_seen[1] >= self._clients_seen[0] + PATIENCE_MS
 
     async def _review_on_demand(self) -> None:
+        """One member's poll serves all, and is followed by a pause that grows with the cluster.
+
+        Otherwise each of n nodes would poll all others after each event, with n² messages.
+        """
         while True:
             await self._needs_review.wait()
-            ahead = sum(node_id < self._node_id for node_id in self._known_nodes())
-            await asyncio.sleep(STAGGER_MS * (1 + ahead) / 1_000)
+            known, polled_at = self._known_nodes(), self._polled_at
+            pause_ms = max(0, polled_at + 2 * STAGGER_MS * len(known) - self._clock.now_ms())
+            ahead = sum(node_id < self._node_id for node_id in known)
+            await asyncio.sleep((pause_ms + STAGGER_MS * (1 + ahead)) / 1_000)
+            if polled_at != self._polled_at or not self._needs_review.is_set():
+                continue
             self._needs_review.clear()
             steps = 2 if self._vote.accepted.term == self._vote.promised else 1
             is_others_turn = (
@@ -614,6 +646,7 @@ class Agreement:
             highest = max(status.vote.promised for status in survey.statuses.values())
             ballot = ((highest >> PROPOSER_BITS) + 1) << PROPOSER_BITS | self._own_bits()
             participants = self._choose(survey, ballot)
+            self.slow_nodes = survey.slow_minority(survey.statuses) - participants
             if promised_at != self._promised_at or self._node_id not in participants:
                 return False
             draft, current = successor(survey, participants, ballot), self._ownership.configuration
@@ -630,7 +663,7 @@ class Agreement:
             return False
 
     def _choose(self, survey: Survey, ballot: int) -> frozenset[str]:
-        return without_failing_disks(survey, choose_participants(survey, self._node_id), ballot)
+        return without_unfit(survey, choose_participants(survey, self._node_id), ballot)
 
     async def _poll(self, forgotten: frozenset[str]) -> Survey:
         """Asks the nodes for their statuses. A member that is already late gets a fifth of the usual time."""
@@ -639,7 +672,8 @@ class Agreement:
             self._known_nodes() - (self.unreachable.keys() - self._ownership.configuration.members)
         )
         calls = (
-            self._call(each, Message(0), self._timeout_ms // (5 if each in late else 1)) for each in asked
+            self._call(each, Message(0, is_poll=True), self._timeout_ms // (5 if each in late else 1))
+            for each in asked
         )
         statuses = _responses(asked, await asyncio.gather(*calls))
         statuses[self._node_id] = self._status(-1)
@@ -712,9 +746,8 @@ class Agreement:
 
     async def _broadcast(self, participants: frozenset[str], message: Message) -> dict[str, Status]:
         node_ids, timeout_ms = sorted(participants), self._step_timeout_ms()
-        return _responses(
-            node_ids, await asyncio.gather(*(self._call(each, message, timeout_ms) for each in node_ids))
-        )
+        found = await asyncio.gather(*(self._call(each, message, timeout_ms) for each in node_ids))
+        return _responses(node_ids, found)
 
 
 async def _no_seeds(_node_ids: Collection[str], _or_closed: bool) -> list[str]:

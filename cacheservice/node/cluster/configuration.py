@@ -392,6 +392,8 @@ class Status:
     """Downtime that the node has deducted from restored entries, and that only its wall clock measured."""
     is_new: bool = False
     """Whether the process knows no committed term in which it was a member."""
+    accused: frozenset[str] = frozenset()
+    """The nodes whose work keeps being late; see lateness.py."""
 
 
 class Step(IntEnum):
@@ -414,3 +416,5 @@ class Message(NamedTuple):
     participants: frozenset[str] = frozenset()
     """The nodes that are asked to promise."""
     proposal: Configuration = Configuration()
+    is_poll: bool = False
+    """Whether the sender of a PING asks all nodes, and will propose a term if one is due."""

@@ -1,8 +1,8 @@
 """Derives the next configuration from the nodes' statuses. A pure function; these are all of its rules:
 
 1. The members are nodes that can all reach each other, and have a quorum of the previous voters (quorums.py).
-   A majority leaves out the nodes whose disks fail (`without_failing_disks`), if necessary after a handoff of
-   their keys.
+   A majority leaves out the nodes that are slow or whose disks fail (`without_unfit`). One whose disk
+   fails first hands off the keys that only it has.
 2. An owner that is not a member falls behind the members of its rank, because it misses their writes.
 3. Once all nodes are back and all hints are delivered, the earlier ranks apply again.
 4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
@@ -117,6 +117,13 @@ class Survey:
         failing = {each for each in nodes if self.statuses[each].progress.has_failing_disk}
         return failing if 0 < 2 * len(failing) < len(nodes) and len(self.latest().placements) > 1 else set()
 
+    def slow_minority(self, nodes: Collection[str]) -> set[str]:
+        """Returns the accused nodes, if they are fewer than half. An accused node's own word counts less."""
+        fit = set(nodes)
+        while counts := Counter(other for each in fit for other in self.statuses[each].accused & fit):
+            fit.remove(max(counts, key=lambda each: (counts[each], each)))
+        return set(nodes) - fit if 2 * len(fit) > len(nodes) else set()
+
     def ended(self) -> set[str]:
         """Returns the voters whose lifeline to one of the nodes has ended."""
         placements = sorted(self.latest().placements.values(), key=lambda placed: placed.term)
@@ -153,24 +160,27 @@ def choose_participants(survey: Survey, proposer: str = "") -> frozenset[str]:
     return frozenset(chosen)
 
 
-def without_failing_disks(survey: Survey, nodes: frozenset[str], term: int) -> frozenset[str]:
-    """Leaves out the nodes whose disks fail, if the others are a majority and have all their keys.
+def without_unfit(survey: Survey, nodes: frozenset[str], term: int) -> frozenset[str]:
+    """Leaves out the nodes that are slow or whose disks fail, if the others are a majority and have all keys.
 
-    A write needs the disks of all holders. But a term that admits a process or ends a partition takes all
+    A write needs all holders, and their disks. But a term that admits a process or ends a partition takes all
     nodes, because it must learn of their writes.
     """
+    if any(survey.statuses[each].is_new for each in nodes):
+        return nodes
     failing = survey.failing_minority(nodes)
-    if not failing or any(survey.statuses[each].is_new for each in nodes):
-        return nodes
-    draft = successor(survey, nodes - failing, term)
-    if draft is None:
-        return nodes
-    can_serve = (
-        all(placed.majority_term == term for placed in draft.placements.values())
-        and all(failing.isdisjoint(placed.awaited(draft.seats)) for placed in draft.placements.values())
-        and not any(_may_have_own_writes(each, survey.statuses[each], draft) for each in failing)
+    choices = (failing | survey.slow_minority(nodes), failing)
+    return next((nodes - each for each in choices if each and _can_spare(survey, nodes, each, term)), nodes)
+
+
+def _can_spare(survey: Survey, nodes: frozenset[str], unfit: set[str], term: int) -> bool:
+    draft = successor(survey, nodes - unfit, term) if 2 * len(unfit) < len(nodes) else None
+    return (
+        draft is not None
+        and all(placed.majority_term == term for placed in draft.placements.values())
+        and all(unfit.isdisjoint(placed.awaited(draft.seats)) for placed in draft.placements.values())
+        and not any(_may_have_own_writes(each, survey.statuses[each], draft) for each in unfit)
     )
-    return nodes - failing if can_serve else nodes
 
 
 def successor(survey: Survey, participants: frozenset[str], term: int) -> Configuration | None:

@@ -32,6 +32,8 @@ Acks: TypeAlias = list[int | CacheServiceError]
 
 TIMEOUTS_PER_REQUEST: Final = 4
 """Number of replication timeouts after which a request counts as lost, even if its node responds to pings."""
+LATE_PERCENT: Final = 30
+"""Share of the replication timeout after which a response counts as late; see cluster/lateness.py."""
 MIN_CHECK_MS: Final = 10
 """Minimum time between two searches for late writes."""
 
@@ -60,6 +62,8 @@ class _Write:
         """False once all earlier values of the keys have arrived; see cluster/in_flight.py."""
         self.size = bytes_in(changes)
         self.began = began
+        self.sent_at = began
+        """When the latest requests were sent."""
         self.is_listed = False
         """Whether the write began while writes were listed."""
         self.late_at = late_at
@@ -254,7 +258,7 @@ class Replicator:
         return groups
 
     def _send_round(self, write: _Write, by_node: dict[str, list[int]]) -> None:
-        write.requests = {}
+        write.requests, write.sent_at = {}, self._clock.now_ms()
         for node_id, rows in by_node.items():
             self._send(write, node_id, rows, _message(write, rows))
         if not by_node:
@@ -335,6 +339,7 @@ class Replicator:
             self._agreement.end_term(term, node_id)
             return
         self.in_flight.release(delivery)
+        self._agreement.lateness.answered(node_id, self._clock.now_ms() - write.sent_at > self._late_ms())
         if write.requests.get(node_id) is not response:
             return
         del write.requests[node_id]
@@ -359,6 +364,11 @@ class Replicator:
             self._send(write, node_id, again, self._states([write.changes[row].key for row in again]))
         elif not write.requests:
             self._end_round(write)
+
+    def _late_ms(self) -> int:
+        """A handoff keeps its receivers busy, and would never end if they were excluded for that."""
+        percent = LATE_PERCENT if self._ownership.is_stable else 100
+        return timeout_for_size_ms(self._timeout_ms * percent // 100, self._bytes_in_flight)
 
     def _states(self, keys: list[str]) -> list[Change]:
         """Returns the keys' states for one message.

@@ -33,6 +33,7 @@ def message_to_proto(header: peer_pb2.PeerHeader, message: Message) -> peer_pb2.
         header=header,
         term=message.term,
         ballot=message.ballot,
+        is_poll=message.is_poll,
         participants=sorted(message.participants),
         proposal=_configuration_to_proto(message.proposal) if message.step is Step.ACCEPT else None,
     )
@@ -44,7 +45,9 @@ def message_from_proto(request: peer_pb2.AgreeRequest) -> Message:
     if request.ballot > MAX_TERM:
         raise InvalidArgument.of("ballot", f"at most {MAX_TERM}", str(request.ballot))
     step = Step.PREPARE if request.ballot else Step.PING
-    return Message(request.term, step, request.ballot, frozenset(request.participants))
+    return Message(
+        request.term, step, request.ballot, frozenset(request.participants), is_poll=request.is_poll
+    )
 
 
 def status_to_proto(status: Status) -> pb.NodeStatus:
@@ -66,6 +69,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         guarantees_digest=status.guarantees_digest,
         uncertain_ms=status.uncertain_ms,
         is_new=status.is_new,
+        accused=sorted(status.accused),
         **status.progress._asdict(),
     )
 
@@ -100,6 +104,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
         guarantees_digest=status.guarantees_digest,
         uncertain_ms=status.uncertain_ms,
         is_new=status.is_new,
+        accused=frozenset(status.accused),
     )
 
 

@@ -275,11 +275,12 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
     )
     nodes.update("b", place=None, is_leaving=True, is_vote_saved=False, progress=Progress(dropped_hints=True))
     nodes.update("c", lifelines=lifelines("d"), has_journal_gap=True, completions_lost_ms=5)
-    nodes.update("d", progress=Progress(has_unsent=True))
+    nodes.update("d", progress=Progress(has_unsent=True), accused=frozenset("a"))
     for status in nodes.statuses.values():
         assert codec.status_from_proto(codec.status_to_proto(status), 0) == status
     for message in (
         Message(1),
+        Message(1, is_poll=True),
         Message(1, Step.PREPARE, 2, frozenset("ab")),
         Message(1, Step.ACCEPT, proposal=proposal),
     ):

@@ -23,7 +23,7 @@ import pytest
 from cacheservice.node.cluster.agreement import PROPOSER_BITS
 from cacheservice.node.cluster.configuration import Configuration, Progress, Status, Vote
 from cacheservice.node.cluster.ownership import Holders, Layout
-from cacheservice.node.cluster.succession import Survey, choose_participants, successor, without_failing_disks
+from cacheservice.node.cluster.succession import Survey, choose_participants, successor, without_unfit
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.ring import RingMember
 from tests.effort import SOAK
@@ -213,7 +213,7 @@ class History:
             return False  # joining.py keeps empty nodes from founding a second cluster.
         number = (max(status.vote.promised for status in survey.statuses.values()) >> PROPOSER_BITS) + 1
         term = number << PROPOSER_BITS | self.random.getrandbits(PROPOSER_BITS)
-        participants = sorted(without_failing_disks(survey, frozenset(participants), term))
+        participants = sorted(without_unfit(survey, frozenset(participants), term))
         proposal = successor(survey, frozenset(participants), term)
         if proposal is None:
             return False

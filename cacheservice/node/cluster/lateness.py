@@ -1,0 +1,98 @@
+"""Judges the other nodes by their work, because one may respond to pings and still hold up every write.
+
+The cause does not matter: a network that loses large packets, a starved process or a slow disk.
+`without_unfit` in succession.py excludes the nodes that are accused here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+LATE_TICKS: Final = 8
+"""A node is accused once it has been late in this many more heartbeats than not."""
+HELD_TICKS: Final = 3
+"""Number of heartbeats for which a late request counts, unless the next one is in time."""
+FIRST_BACKOFF_MS: Final = 10_000
+MAX_BACKOFF_MS: Final = 320_000
+"""An accusation lasts twice as long as the previous one, unless that ended this long ago."""
+
+
+class _Peer:
+    def __init__(self, process: int) -> None:
+        self.process = process
+        self.timely = 0
+        self.late = 0
+        self.missed = 0
+        """The requests of this heartbeat: answered in time, answered late, and still unanswered."""
+        self.score = 0
+        self.is_silent = False
+        """Whether a request was missed since the last response."""
+        self.late_for = 0
+        """The heartbeats without requests for which the last verdict "late" still holds."""
+        self.accused_until = 0
+        self.backoff_ms = 0
+
+    def end_tick(self) -> None:
+        if self.timely or self.late or self.missed:
+            self.late_for = HELD_TICKS if 3 * (self.late + self.missed) > self.timely else 0
+            self.is_silent = not (self.timely or self.late)
+        self.score = min(max(self.score + (1 if self.late_for else -1), 0), LATE_TICKS)
+        self.late_for = max(0, self.late_for - 1)
+        self.timely = self.late = self.missed = 0
+
+    def accuse(self, now: int) -> None:
+        is_relapse = self.backoff_ms > 0 and now < self.accused_until + MAX_BACKOFF_MS
+        self.backoff_ms = min(2 * self.backoff_ms, MAX_BACKOFF_MS) if is_relapse else FIRST_BACKOFF_MS
+        self.accused_until = now + self.backoff_ms
+
+
+class Lateness:
+    """This node's record of the others' work. A new process starts with a clean one."""
+
+    def __init__(self, node_id: str) -> None:
+        self.accused: frozenset[str] = frozenset()
+        """The nodes that should be excluded, possibly this one."""
+        self._node_id = node_id
+        self._peers: dict[str, _Peer] = {}
+
+    def answered(self, node_id: str, is_late: bool) -> None:
+        peer = self._peers.get(node_id)
+        if peer is not None:
+            peer.late += int(is_late)
+            peer.timely += int(not is_late)
+
+    def missed(self, node_id: str) -> None:
+        """Records that a request has failed, or is overdue."""
+        peer = self._peers.get(node_id)
+        if peer is not None:
+            peer.missed += 1
+
+    def tick(self, members: Mapping[str, int], now: int) -> None:
+        """Ends a heartbeat. `members` has the `Seat.process` of each member, this node's too."""
+        self._peers = {
+            node_id: peer
+            for node_id, peer in self._peers.items()
+            if members.get(node_id, peer.process) == peer.process
+            and (node_id in members or (peer.backoff_ms and now < peer.accused_until + MAX_BACKOFF_MS))
+        }
+        for node_id, process in members.items():
+            if node_id not in self._peers:
+                self._peers[node_id] = _Peer(process)
+            self._peers[node_id].end_tick()
+        for node_id in self._culprits(members):
+            if now >= self._peers[node_id].accused_until:
+                self._peers[node_id].accuse(now)
+        for node_id, peer in self._peers.items():
+            if node_id not in members:  # After its return, it is accused in half the time.
+                peer.score = LATE_TICKS // 2
+        self.accused = frozenset([each for each, peer in self._peers.items() if now < peer.accused_until])
+
+    def _culprits(self, members: Mapping[str, int]) -> list[str]:
+        """If many nodes are late, the cause is the load. If many do not answer at all, it is this node."""
+        peers = self._peers
+        late = [each for each in members if peers[each].score >= LATE_TICKS // 2]
+        if 2 * len(late) < len(members):
+            return [each for each in late if peers[each].score >= LATE_TICKS]
+        silent = sum([peers[each].is_silent and peers[each].score == LATE_TICKS for each in late])
+        return [self._node_id] if silent > 1 and 2 * silent >= len(members) else []
