@@ -130,7 +130,6 @@ nav:
   - Design:
       - repository/ARCHITECTURE.md
       - Replication: design/replication.md
-      - Consistency state: design/consistency-state.md
       - Regions: design/regions.md
       - Membership: design/membership.md
       - Storage engine: design/storage.md

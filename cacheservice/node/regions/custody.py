@@ -20,7 +20,7 @@ from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.region_rows import GAP, REMOVAL, TAG, VALUE, Row
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
-from cacheservice.node.shard.namespaces import Guarantee, RegionMode
+from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring
@@ -125,20 +125,16 @@ class Custody:
     def _has_losses(self) -> bool:
         return any(peer.losses for peer in self._outbox.peers)
 
-    def lost_guarantees(self, *, is_restored: bool) -> set[Guarantee]:
-        """Returns the guarantees of the keys whose holders have all been down since their last write.
+    def has_lost_holders(self, *, is_restored: bool) -> bool:
+        """Whether some keys have no holder that has been running since their last write.
 
-        `is_restored`: this is the node's first term after a restart.
+        `is_restored`: this is the node's first term after a restart. Only volatile keys span regions.
         """
-        current, namespaces = self._ownership.configuration, self._shard.namespaces
-        policies = (namespaces.default, *namespaces.by_name.values())
-        return {
-            guarantee
-            for guarantee in {policy.guarantee for policy in policies if policy.regions}
-            for placed in [current.placements.get(guarantee, current.volatile)]
-            for in_sync in map(placed.in_sync, shared_ring(placed.ring).owner_lists(placed.copies))
-            if not in_sync or (is_restored and self._members.node_id in in_sync)
-        }
+        placed = self._ownership.configuration.volatile
+        holders = map(placed.in_sync, shared_ring(placed.ring).owner_lists(placed.copies))
+        return bool(self._shard.namespaces.region_modes()) and any(
+            not in_sync or (is_restored and self._members.node_id in in_sync) for in_sync in holders
+        )
 
     def _release_slots(self) -> list[Row]:
         """Removes and returns the rows of keys with another primary. Shares the others with new holders."""

@@ -38,7 +38,6 @@ from cacheservice.node.regions.fences import RegionFences
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
 from cacheservice.node.replication.invalidations import Invalidations
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence
 from cacheservice.node.tasks import resolve
@@ -129,18 +128,17 @@ class Regions:
         is_founder = is_first and is_holder and not (has_served or current.lost_in)
         has_disk = has_served or (self._agreement.recovered.restored > 0 and not is_founder)
         is_restored = is_first and has_disk and not self.was_empty
-        lost: set[Guarantee] = set()
-        if self._ownership.joined and (is_restored or current.handoff != before.handoff):
-            lost = self.custody.lost_guarantees(is_restored=is_restored)
+        is_new_handoff = self._ownership.joined > 0 and (is_restored or current.handoff != before.handoff)
+        is_lost = is_new_handoff and self.custody.has_lost_holders(is_restored=is_restored)
         # Rows are known to be lost only if a link was behind. Mere doubt must not empty the other regions.
         had_rows = current.has_unsent or (is_restored and self._agreement.recovered.restored == FINAL)
-        if lost - {Guarantee.VOLATILE} or (lost and had_rows):
+        if is_lost and had_rows:
             self.outbox.lose(self.outbox.peers)
-        elif lost and not before.is_moving:
+        elif is_lost and not before.is_moving:
             _log.warning("other regions may lack the changes that the lost nodes made in their last second")
         self.custody.term_began(before)
         self.fences.repeat(repeated)
-        if is_founder or lost:
+        if is_founder or is_lost:
             for peer in self.outbox.peers:
                 self._warming.begin(peer.name)
 

@@ -15,7 +15,6 @@ from cacheservice.node.regions.batch import Batch
 from cacheservice.node.regions.custody import Custody
 from cacheservice.node.regions.warming import Warming
 from cacheservice.node.replication import invalidations
-from cacheservice.node.shard.namespaces import Guarantee
 
 
 class Mutant(NamedTuple):
@@ -42,8 +41,8 @@ MUTANTS = {
     "gaps-are-compared": Mutant(regions, "differs", False, "overflow"),
     "replicas-keep-rows": Mutant(Backups, "record", None, "kill"),
     "rows-are-handed-on": Mutant(Custody, "_adopt", None, "ring"),
-    "lost-rows-are-a-gap": Mutant(Custody, "lost_guarantees", set(), "lost-holders"),
-    "one-death-is-no-gap": Mutant(Custody, "lost_guarantees", {Guarantee.VOLATILE}, "kill"),
+    "lost-rows-are-a-gap": Mutant(Custody, "has_lost_holders", False, "lost-holders"),
+    "one-death-is-no-gap": Mutant(Custody, "has_lost_holders", True, "kill"),
     "adopted-rows-are-applied": Mutant(Custody, "_is_undone", False, "deposed"),
     "halves-send-no-values": Mutant(Authority, "may_send_values", True, "halves"),
     "leases-are-outwaited": Mutant(Authority, "term_began", None, "paused"),
