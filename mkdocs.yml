@@ -93,6 +93,7 @@ nav:
           - operations/proxies.md
           - Regions: operations/regions.md
       - Maintain:
+          - Runbook: operations/runbook.md
           - Monitoring: operations/monitoring.md
           - operations/upgrading.md
           - Persistence: operations/persistence.md

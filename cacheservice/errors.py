@@ -43,6 +43,7 @@ gRPC status and back. So an error keeps its class across nodes and in the client
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, ClassVar
 
 INVALIDATION_KEY = "invalidation"
@@ -323,6 +324,14 @@ class InternalError(CacheServiceError):
     """A bug in cacheservice. The node's log has the details."""
 
     reason = "INTERNAL"
+
+
+def format_names(names: Iterable[str], limit: int = 10) -> str:
+    """Lists names in order for a message: at most `limit`, and then the number of the others."""
+    ordered = sorted(names)
+    return ", ".join(ordered[:limit]) + (
+        f" and {len(ordered) - limit:,} more" if len(ordered) > limit else ""
+    )
 
 
 def format_key(key: str) -> str:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
@@ -117,21 +116,6 @@ class Ring:
     def replicas_missing(self) -> int:
         """Number of copies that each entry lacks, because there are too few failure domains."""
         return max(0, self.replication_factor - self.failure_domain_count)
-
-    def describe_missing_replicas(self) -> str:
-        """Says why replicas are missing, and what to do about it; "" if none is missing."""
-        if not self.replicas_missing:
-            return ""
-        copies, wanted = self.failure_domain_count, self.replication_factor
-        shared = sorted(str(name) for name, count in Counter(self._domains).items() if count > 1)
-        if shared:
-            names = ", ".join(map(repr, shared))
-            cause = f"nodes in one failure domain ({names}) never hold the same entry"
-            remedy = "add nodes with another failure_domain"
-        else:
-            cause, remedy = f"the ring has {copies} {'node' if copies == 1 else 'nodes'}", "add nodes"
-        has = f"each entry has {copies} {'copy' if copies == 1 else 'copies'}"
-        return f"{has}, but replication_factor is {wanted}: {cause}; {remedy}, or lower replication_factor"
 
     def owners(self, key: str, count: int) -> tuple[str, ...]:
         """Returns the ids of the `count` nodes that hold `key`, the primary first.

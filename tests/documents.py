@@ -27,6 +27,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from cacheservice.status import RUNBOOK
 from cacheservice.testing import wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e.processes import PATIENT_VARIABLES
@@ -103,6 +104,12 @@ def blocks_of(page: Path) -> list[Block]:
         )
         for found in _BLOCK.finditer(text)
     ]
+
+
+def runbook_entries() -> dict[str, str]:
+    """Returns the text of each entry of the runbook, by its anchor."""
+    entries = [each.partition("\n") for each in (ROOT / RUNBOOK).read_text().split("\n### ")[1:]]
+    return {title.lower().replace(" ", "-"): text for title, _, text in entries}
 
 
 def environment() -> dict[str, str]:

@@ -30,9 +30,11 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
+from cacheservice.cli.status import print_problems, status_of_targets
 from cacheservice.cli.tables import print_table
 from cacheservice.client.cluster.placement import is_in_ring, ring_of
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.status import ClusterStatus
 from cacheservice.v1.admin_pb2 import (
     DrainRequest,
     DrainResponse,
@@ -61,19 +63,21 @@ _SNAPSHOT_TIMEOUT_SECONDS = 3_600.0
 
 @with_tls_flags
 def ping(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
-    """Check that each target responds, and show its state and the round-trip time.
+    """Check that each target responds, and show its state, the round-trip time, and any keys that it refuses.
 
-    The exit code is 1 if a target did not respond.
+    The exit code is 1 if a target did not respond. For an exit code that follows the keys, use `status`.
     """
     addresses = split_targets(target)
 
-    async def work() -> list[dict[str, Any]]:
-        return await asyncio.gather(*map(_ping, addresses))
+    async def work() -> list[tuple[dict[str, Any], ClusterStatus]]:
+        replies = await asyncio.gather(*map(_ping, addresses))
+        asked = (status_of_targets([] if "error" in each else [each["address"]]) for each in replies)
+        return list(zip(replies, await asyncio.gather(*asked), strict=True))
 
     replies = run(work())
     if json:
-        print_json({"targets": replies})
-    for reply in replies:
+        print_json({"targets": [reply | status.as_json() for reply, status in replies]})
+    for reply, status in replies:
         if "error" in reply:
             print(f"error: {reply['address']}: {reply['error']}", file=sys.stderr)
         elif not json:
@@ -82,7 +86,8 @@ def ping(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
                     **reply
                 )
             )
-    if any("error" in reply for reply in replies):
+            print_problems(status, with_warnings=False)
+    if any("error" in reply for reply, _ in replies):
         raise typer.Exit(1)
 
 
@@ -117,21 +122,24 @@ def members(
         bool, typer.Option("--watch", help="Keep running, and print every change until Ctrl-C.")
     ] = False,
 ) -> None:
-    """List the members of the cluster as one node sees them, with the reason for each state."""
+    """List the members of the cluster as one node sees them, with the reason for each state.
+
+    Below them are the problems that the targets report.
+    """
     if watch:
         try:
             run(_watch_members(split_targets(target), json))
         except KeyboardInterrupt:
             raise typer.Exit from None
     else:
-        _print_members(run(fetch_topology(target)), json)
+        _print_members(run(fetch_topology(target)), run(status_of_targets(split_targets(target))), json)
 
 
 def state_of(member: Member) -> str:
     return MemberState.Name(member.state).removeprefix(_STATE_PREFIX).lower()
 
 
-def _print_members(topology: Topology, json: bool) -> None:
+def _print_members(topology: Topology, status: ClusterStatus, json: bool) -> None:
     found = list(map(_member_json, topology.members))
     ring = ring_of(topology)
     if json:
@@ -143,12 +151,12 @@ def _print_members(topology: Topology, json: bool) -> None:
                 "replication_factor": ring.replication_factor,
                 "replicas_missing": ring.replicas_missing,
                 "members": found,
+                **status.as_json(),
             }
         )
     else:
         print_table(_MEMBER_COLUMNS, [[member[column] for column in _MEMBER_COLUMNS] for member in found])
-        if ring.replicas_missing:
-            print(f"warning: {ring.describe_missing_replicas()}", flush=True)
+        print_problems(status)
 
 
 def _member_json(member: Member) -> dict[str, Any]:
@@ -170,7 +178,7 @@ async def _watch_members(targets: list[str], json: bool) -> None:
     async for topology in _topologies(targets):
         found = {member.node_id: _member_json(member) for member in topology.members}
         if known is None:
-            _print_members(topology, json)
+            _print_members(topology, await status_of_targets(targets), json)
         else:
             for node_id in sorted(found.keys() | known.keys()):
                 _print_change(topology.node_id, known.get(node_id), found.get(node_id), json)

@@ -111,6 +111,7 @@ async def fetch_topology(target: str) -> Topology:
 class Admin:
     """AdminService methods of one node. With `relay_to`, `node` relays each call to the member of that id."""
 
+    Status: Callable[..., Awaitable[admin_pb2.StatusResponse]]
     Stats: Callable[..., Awaitable[admin_pb2.StatsResponse]]
     HotKeys: Callable[..., Awaitable[admin_pb2.HotKeysResponse]]
     BigKeys: Callable[..., Awaitable[admin_pb2.BigKeysResponse]]
@@ -121,6 +122,7 @@ class Admin:
             wrapped = admin_pb2.RelayRequest(node_id=relay_to, **{field: request})
             return getattr(await node.admin.Relay(wrapped, timeout=timeout), field)
 
+        self.Status = partial(relayed, "status") if relay_to else node.admin.Status
         self.Stats = partial(relayed, "stats") if relay_to else node.admin.Stats
         self.HotKeys = partial(relayed, "hot_keys") if relay_to else node.admin.HotKeys
         self.BigKeys = partial(relayed, "big_keys") if relay_to else node.admin.BigKeys

@@ -35,6 +35,7 @@ _SECTIONS = {
         "flush": ("entries.flush", "Delete all entries."),
     },
     "Monitor": {
+        "status": ("status.status", "Show whether keys are served, why not, and what to do."),
         "ping": ("admin.ping", "Check that a node responds."),
         "members": ("admin.members", "List the nodes and their states."),
         "ring": ("admin.ring", "Show which nodes hold which keys."),

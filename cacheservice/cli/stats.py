@@ -42,10 +42,12 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
+from cacheservice.cli.status import print_problems, status_of_targets
 from cacheservice.cli.tables import FoldedTable, build_table, console_for_tables, print_table
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.status import ClusterStatus
 from cacheservice.v1 import admin_pb2
 from cacheservice.v1.admin_pb2 import (
     BigKeysRequest,
@@ -119,7 +121,16 @@ _PACKAGE = "cacheservice.v1."
 
 @with_tls_flags
 def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
-    """Show the statistics of all nodes. The exit code is 1 if a node did not respond."""
+    """Show the statistics of all nodes, and any problems. The exit code is 1 if a node did not respond."""
+    status = run(status_of_targets(split_targets(target)))
+    try:
+        _print_stats(target, status, json)
+    finally:
+        if not json:
+            print_problems(status)
+
+
+def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
     responses, failures = run(query_all_nodes(target, _stats_and_big_keys))
     found = [response for response, _ in responses.values()]
     searched = {node_id: keys for node_id, (_, keys) in responses.items() if keys is not None}
@@ -130,7 +141,15 @@ def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
     hit_ratio = hits / (hits + misses) if hits + misses else None
     if json:
         big_keys = {"keys": [big._asdict() for big in largest], "unsearched": unsearched}
-        print_json({"nodes": nodes, "hit_ratio": hit_ratio, "big_keys": big_keys, "silent": failures})
+        print_json(
+            {
+                "nodes": nodes,
+                "hit_ratio": hit_ratio,
+                "big_keys": big_keys,
+                "silent": failures,
+                **status.as_json(),
+            }
+        )
         exit_if_incomplete(failures)
         return
     names = [name for name in (nodes[0] if nodes else ()) if name not in _NON_COUNTER_FIELDS]

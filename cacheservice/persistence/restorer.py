@@ -252,6 +252,7 @@ class Restorer:
         since = None if self._found is None else self._found.base_time
         self.snapshot_ms = 0 if since is None else since.wall_ms
         """Snapshot time to announce in gossip, in milliseconds since 1970; 0 if no files were found."""
+        self._recovery: Recovery | None = None
         self._background: BackgroundRestore | None = None
         self._reading: asyncio.Task[None] | None = None
         """Task that runs the background restore and then closes the files."""
@@ -275,6 +276,13 @@ class Restorer:
     def is_reading(self) -> bool:
         return self._background is not None and not self._background.is_over
 
+    @property
+    def awaited(self) -> list[str] | None:
+        """The nodes that `restore` waits for, or will wait for; None before it is called."""
+        if self._recovery is None:
+            return None
+        return self._recovery.node_ids if self._recovery.stage in (Stage.GATHERING, Stage.LOADING) else []
+
     async def restore(self, node: Node, members: Callable[[], Collection[Member]]) -> bool:
         """Restores the latest usable files. Returns False if there are none, or a member has newer data.
 
@@ -288,7 +296,7 @@ class Restorer:
             # Versions are fencing tokens. A snapshot lacks expired entries, and the clock may be behind.
             node.shard.version_above(self.snapshot.footer.version)
         node.shard.report_evictions(self._evicted.add)
-        recovery = Recovery(node, self._clock, members)
+        recovery = self._recovery = Recovery(node, self._clock, members)
         await recovery.poll()
         while self._found is not None:
             found, self._found = self._found, None

@@ -12,6 +12,7 @@ from functools import partial
 from cacheservice.address import is_wildcard, join_address, split_address
 from cacheservice.certificates import names_in
 from cacheservice.clock import SystemClock
+from cacheservice.errors import format_names
 from cacheservice.frontends.grpc.cache import CacheServicer
 from cacheservice.frontends.grpc.collections import CollectionServicer
 from cacheservice.frontends.grpc.exchange import Exchange
@@ -55,7 +56,6 @@ from cacheservice.server.from_settings import (
 )
 from cacheservice.server.gateway import Gateway
 from cacheservice.server.listening import bind, own_host, rpc_servers
-from cacheservice.server.missing_replicas import MissingReplicasLog
 from cacheservice.server.peers.admin import relay
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
@@ -72,6 +72,7 @@ from cacheservice.server.pubsub import PubSub
 from cacheservice.server.readiness import Health, Readiness
 from cacheservice.server.regions.links import RegionLinks, flush
 from cacheservice.server.scan import ClusterScan
+from cacheservice.server.status import NodeStatus
 from cacheservice.server.telemetry.region_stats import region_stats
 from cacheservice.server.telemetry.telemetry import VERSION, NodeTelemetry
 from cacheservice.server.watch import Watches
@@ -196,7 +197,6 @@ class NodeServer:
             self._members_changed,
             self._on_id_conflict,
         )
-        self._missing_replicas = MissingReplicasLog(settings, self._gossip.other_seeds)
         self._views = ViewBuilder(settings.vnodes, settings.replication_factor)
         store = store_of(settings)
         self._node = Node(
@@ -228,6 +228,7 @@ class NodeServer:
         self._lifelines = Lifelines(
             settings.cluster_id, settings.node_id, self._channels, self._node.agreement
         )
+        self._status = NodeStatus(settings, self._node, self._gossip, clock, self._starting)
         self._server.hold(START_SECONDS)
         await self._server.start(self._methods())
         await self._health_server.start(
@@ -243,12 +244,14 @@ class NodeServer:
             self._snapshots.stats,
             self._pubsub.topics,
             self._links,
+            self._status,
         )
         await self._http_server.start()
         self._redis.serve(self._gateway)
         loops: dict[str, Callable[[], Awaitable[None]]] = {
             "store": partial(maintain_store, self._node.shard, clock),
             "agreement": self._node.agreement.run,
+            "status": self._status.run,
             "catching up": self._node.run_hinted_handoff,
             "handoff": self._node.handoff.run,
             "hot copies": self._node.hot_replicas.run,
@@ -309,6 +312,7 @@ class NodeServer:
         refusal = refusal or await reason_to_wait(
             self._settings, self._node, self._gossip, is_patient=is_patient
         )
+        refusal = await self._gossip.pod_names.named(refusal)
         if refusal and refusal != self._health.reason:
             _log.log(level, "not ready: %s%s", refusal, self._gossip.describe_seed_errors())
             self._admission.closed_because = refusal
@@ -316,6 +320,16 @@ class NodeServer:
         if refusal:
             await asyncio.sleep(_REFUSED_PAUSE_SECONDS)
         return bool(refusal)
+
+    def _starting(self) -> str | None:
+        """Returns `Facts.starting`."""
+        if self._admission.is_open or self.name_taken.done():
+            return None
+        awaited = self._snapshots.restorer.awaited
+        if self._health.reason or awaited is None:
+            return self._health.reason
+        waits = f", and waits for {format_names(awaited)}" if awaited else ""
+        return f"it restores its files{waits}. Nothing: it then serves by itself"
 
     def has_stable_ring(self, members: int) -> bool:
         """Whether this node's ring has that many members, and none of them is still receiving entries."""
@@ -359,7 +373,6 @@ class NodeServer:
         try:
             await self.drain(self._settings.drain_seconds)
         finally:
-            self._missing_replicas.close()
             await self._redis.stop(_FINISH_SECONDS)
             self._watches.close()
             self._pubsub.close()
@@ -431,6 +444,7 @@ class NodeServer:
             self._snapshots,
             ask,
             partial(region_stats, node),
+            self._status.response,
         )
         self._peer = PeerServicer(
             node,
@@ -545,7 +559,6 @@ class NodeServer:
         if view.ring.epoch != epoch:
             names = ", ".join(member.node_id for member in view.ring.members)
             _log.info("ring %d: %s", view.ring.epoch, names or "nobody")
-        self._missing_replicas.update(view.ring, self._core.members)
         self._bounds.replication_factor = view.ring.replication_factor
         self._transport.route_by(view.ring.epoch)
         self._node.set_view(view)

@@ -52,7 +52,10 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip, *, is_p
     pods = missing_pods(settings.initial_node_ids, statuses, own)
     if not needs_all:
         names = format_list(awaited or pods)
-        return names and f"this node waits some seconds for {names}, which may be serving already"
+        return names and (
+            f"this node waits some seconds for {names}, which may be serving already. "
+            "Nothing needs to be done: it then starts anyway"
+        )
     ending = f"{unused and f'. Also, {unused}'} ({_DOCS})"
     if awaited:
         return (

@@ -9,6 +9,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -19,6 +20,34 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _Served:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ServedEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Served.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SERVED_UNSPECIFIED: _Served.ValueType  # 0
+    """Never sent."""
+    SERVED_NONE: _Served.ValueType  # 1
+    """All requests are refused."""
+    SERVED_PARTLY: _Served.ValueType  # 2
+    """Some keys, or some operations, are refused."""
+    SERVED_ALL: _Served.ValueType  # 3
+    """All requests are served."""
+
+class Served(_Served, metaclass=_ServedEnumTypeWrapper):
+    """How much of a kind of keys is served."""
+
+SERVED_UNSPECIFIED: Served.ValueType  # 0
+"""Never sent."""
+SERVED_NONE: Served.ValueType  # 1
+"""All requests are refused."""
+SERVED_PARTLY: Served.ValueType  # 2
+"""Some keys, or some operations, are refused."""
+SERVED_ALL: Served.ValueType  # 3
+"""All requests are served."""
+Global___Served: _TypeAlias = Served  # noqa: Y015
 
 @_typing.final
 class DrainRequest(_message.Message):
@@ -73,6 +102,169 @@ class DrainResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DrainResponse: _TypeAlias = DrainResponse  # noqa: Y015
+
+@_typing.final
+class StatusRequest(_message.Message):
+    """Requests a node's status."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StatusRequest: _TypeAlias = StatusRequest  # noqa: Y015
+
+@_typing.final
+class Problem(_message.Message):
+    """Something that an operator should know. The texts are for people, and may change."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """The kind of problem: the anchor of its entry in docs/operations/runbook.md, such as "no-majority"."""
+    reason: _builtins.str
+    """What is wrong."""
+    action: _builtins.str
+    """The one thing to do. Begins with "nothing" if the problem ends by itself."""
+    @_builtins.property
+    def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the nodes, or the addresses of the seeds, whose silence is the reason."""
+
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        action: _builtins.str = ...,
+        unreachable: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "cause", b"cause", "reason", b"reason", "unreachable", b"unreachable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Problem: _TypeAlias = Problem  # noqa: Y015
+
+@_typing.final
+class KeyStatus(_message.Message):
+    """Whether a node serves one kind of keys."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """"default", "journaled" (journal = "write") or "strict"."""
+    served: Global___Served.ValueType
+    """How much of them the node serves, itself or by forwarding."""
+    @_builtins.property
+    def problem(self) -> Global___Problem:
+        """Why not; absent with SERVED_ALL."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        served: Global___Served.ValueType = ...,
+        problem: Global___Problem | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["problem", b"problem"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "problem", b"problem", "served", b"served"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyStatus: _TypeAlias = KeyStatus  # noqa: Y015
+
+@_typing.final
+class StatusResponse(_message.Message):
+    """The status of one node. It leaves out problems that have lasted for less than a second."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AddressesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    IS_STARTING_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    OTHER_SEEDS_FIELD_NUMBER: _builtins.int
+    RING_EPOCH_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node."""
+    cluster_id: _builtins.str
+    """The name of its cluster."""
+    is_starting: _builtins.bool
+    """Whether it has not begun to serve yet. The problem in `keys` says what it waits for."""
+    ring_epoch: _builtins.int
+    """The called node's ring epoch."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyStatus]:
+        """Each kind of keys that its settings use; at least one."""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
+        """Problems for which it refuses no keys, the most urgent first."""
+
+    @_builtins.property
+    def addresses(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By node id, host:port of the members that run, and of those that it misses."""
+
+    @_builtins.property
+    def other_seeds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port of its seeds that are not among these."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        cluster_id: _builtins.str = ...,
+        keys: _abc.Iterable[Global___KeyStatus] | None = ...,
+        warnings: _abc.Iterable[Global___Problem] | None = ...,
+        is_starting: _builtins.bool = ...,
+        addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        other_seeds: _abc.Iterable[_builtins.str] | None = ...,
+        ring_epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_id", b"cluster_id", "is_starting", b"is_starting", "keys", b"keys", "node_id", b"node_id", "other_seeds", b"other_seeds", "ring_epoch", b"ring_epoch", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
 
 @_typing.final
 class StatsRequest(_message.Message):
@@ -929,6 +1121,7 @@ class RelayRequest(_message.Message):
     HOT_KEYS_FIELD_NUMBER: _builtins.int
     BIG_KEYS_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The member to which the request is relayed."""
     @_builtins.property
@@ -947,6 +1140,10 @@ class RelayRequest(_message.Message):
     def snapshot(self) -> Global___SnapshotRequest:
         """A request of the rpc Snapshot."""
 
+    @_builtins.property
+    def status(self) -> Global___StatusRequest:
+        """A request of the rpc Status."""
+
     def __init__(
         self,
         *,
@@ -955,12 +1152,13 @@ class RelayRequest(_message.Message):
         hot_keys: Global___HotKeysRequest | None = ...,
         big_keys: Global___BigKeysRequest | None = ...,
         snapshot: Global___SnapshotRequest | None = ...,
+        status: Global___StatusRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "request", b"request", "snapshot", b"snapshot", "stats", b"stats"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "request", b"request", "snapshot", b"snapshot", "stats", b"stats", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "node_id", b"node_id", "request", b"request", "snapshot", b"snapshot", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "node_id", b"node_id", "request", b"request", "snapshot", b"snapshot", "stats", b"stats", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["stats", "hot_keys", "big_keys", "snapshot"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["stats", "hot_keys", "big_keys", "snapshot", "status"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -976,6 +1174,7 @@ class RelayResponse(_message.Message):
     HOT_KEYS_FIELD_NUMBER: _builtins.int
     BIG_KEYS_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
@@ -995,6 +1194,10 @@ class RelayResponse(_message.Message):
     def snapshot(self) -> Global___SnapshotResponse:
         """The response to `snapshot`."""
 
+    @_builtins.property
+    def status(self) -> Global___StatusResponse:
+        """The response to `status`."""
+
     def __init__(
         self,
         *,
@@ -1002,13 +1205,14 @@ class RelayResponse(_message.Message):
         hot_keys: Global___HotKeysResponse | None = ...,
         big_keys: Global___BigKeysResponse | None = ...,
         snapshot: Global___SnapshotResponse | None = ...,
+        status: Global___StatusResponse | None = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "snapshot", b"snapshot", "stats", b"stats"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "snapshot", b"snapshot", "stats", b"stats", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "ring_epoch", b"ring_epoch", "snapshot", b"snapshot", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "ring_epoch", b"ring_epoch", "snapshot", b"snapshot", "stats", b"stats", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["stats", "hot_keys", "big_keys", "snapshot"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["stats", "hot_keys", "big_keys", "snapshot", "status"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

@@ -40,6 +40,11 @@ class AdminServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_admin__pb2.DrainRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_admin__pb2.DrainResponse.FromString,
                 _registered_method=True)
+        self.Status = channel.unary_unary(
+                '/cacheservice.v1.AdminService/Status',
+                request_serializer=cacheservice_dot_v1_dot_admin__pb2.StatusRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_admin__pb2.StatusResponse.FromString,
+                _registered_method=True)
         self.Stats = channel.unary_unary(
                 '/cacheservice.v1.AdminService/Stats',
                 request_serializer=cacheservice_dot_v1_dot_admin__pb2.StatsRequest.SerializeToString,
@@ -84,6 +89,14 @@ class AdminServiceServicer(object):
     def Drain(self, request, context):
         """Hands the node's entries to their next owners and leaves the cluster. Idempotent: a second call
         waits for the first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Status(self, request, context):
+        """Which kinds of keys the node serves, why it refuses others, and what to do. Also responds while the node starts,
+        or has no majority. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -150,6 +163,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=cacheservice_dot_v1_dot_admin__pb2.DrainRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_admin__pb2.DrainResponse.SerializeToString,
             ),
+            'Status': grpc.unary_unary_rpc_method_handler(
+                    servicer.Status,
+                    request_deserializer=cacheservice_dot_v1_dot_admin__pb2.StatusRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_admin__pb2.StatusResponse.SerializeToString,
+            ),
             'Stats': grpc.unary_unary_rpc_method_handler(
                     servicer.Stats,
                     request_deserializer=cacheservice_dot_v1_dot_admin__pb2.StatsRequest.FromString,
@@ -214,6 +232,33 @@ class AdminService(object):
             '/cacheservice.v1.AdminService/Drain',
             cacheservice_dot_v1_dot_admin__pb2.DrainRequest.SerializeToString,
             cacheservice_dot_v1_dot_admin__pb2.DrainResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Status(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cacheservice.v1.AdminService/Status',
+            cacheservice_dot_v1_dot_admin__pb2.StatusRequest.SerializeToString,
+            cacheservice_dot_v1_dot_admin__pb2.StatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,10 @@ class AdminServiceStub:
     """Hands the node's entries to their next owners and leaves the cluster. Idempotent: a second call
     waits for the first.
     """
+    Status: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusResponse]
+    """Which kinds of keys the node serves, why it refuses others, and what to do. Also responds while the node starts,
+    or has no majority. Idempotent.
+    """
     Stats: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StatsRequest, _admin_pb2.StatsResponse]
     """Counters and gauges of the node since its start. Idempotent."""
     HotKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.HotKeysRequest, _admin_pb2.HotKeysResponse]
@@ -69,6 +73,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Drain: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainRequest, _admin_pb2.DrainResponse]  # type: ignore[assignment]
     """Hands the node's entries to their next owners and leaves the cluster. Idempotent: a second call
     waits for the first.
+    """
+    Status: _aio.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusResponse]  # type: ignore[assignment]
+    """Which kinds of keys the node serves, why it refuses others, and what to do. Also responds while the node starts,
+    or has no majority. Idempotent.
     """
     Stats: _aio.UnaryUnaryMultiCallable[_admin_pb2.StatsRequest, _admin_pb2.StatsResponse]  # type: ignore[assignment]
     """Counters and gauges of the node since its start. Idempotent."""
@@ -103,6 +111,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_pb2.DrainResponse, _abc.Awaitable[_admin_pb2.DrainResponse]]:
         """Hands the node's entries to their next owners and leaves the cluster. Idempotent: a second call
         waits for the first.
+        """
+
+    @_abc_1.abstractmethod
+    def Status(
+        self,
+        request: _admin_pb2.StatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.StatusResponse, _abc.Awaitable[_admin_pb2.StatusResponse]]:
+        """Which kinds of keys the node serves, why it refuses others, and what to do. Also responds while the node starts,
+        or has no majority. Idempotent.
         """
 
     @_abc_1.abstractmethod

@@ -10,7 +10,7 @@ from socketserver import BaseRequestHandler, ThreadingUDPServer
 from types import TracebackType
 from typing import Any
 
-from dnslib import AAAA, QTYPE, RCODE, RR, A, DNSRecord
+from dnslib import AAAA, PTR, QTYPE, RCODE, RR, A, DNSRecord
 
 _PORT = 53
 
@@ -21,6 +21,8 @@ class Dns:
     def __init__(self, ip: str) -> None:
         self.names: dict[str, Callable[[], Iterable[str]]] = {}
         """Fully qualified names without the last dot, and what finds the addresses that each has now."""
+        self.pointers: dict[str, str] = {}
+        """By `reverse_pointer` of an address, its name."""
         self.fails = False
         """Whether to answer every query with a failure."""
         self.failures = 0
@@ -53,10 +55,13 @@ class Dns:
     def answer(self, query: bytes) -> bytes:
         asked: Any = DNSRecord.parse(query)
         reply: Any = asked.reply()
-        find = self.names.get(str(asked.q.qname).rstrip("."))
+        name = str(asked.q.qname).rstrip(".")
+        find = self.names.get(name)
         if self.fails:
             self.failures += 1
             reply.header.rcode = RCODE.SERVFAIL
+        elif name in self.pointers:
+            reply.add_answer(RR(asked.q.qname, QTYPE.PTR, rdata=PTR(self.pointers[name]), ttl=1))
         elif find is None:
             reply.header.rcode = RCODE.NXDOMAIN
         else:

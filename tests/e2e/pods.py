@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from ipaddress import ip_address
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -120,7 +121,7 @@ class StatefulSet:
         [found] = of_kind(objects, "StatefulSet")
         self._name = found["metadata"]["name"]
         [headless] = [each for each in of_kind(objects, "Service") if each["spec"].get("clusterIP") == "None"]
-        service = f"{headless['metadata']['name']}.{namespace}.svc.cluster.local"
+        self._service = service = f"{headless['metadata']['name']}.{namespace}.svc.cluster.local"
         cluster.dns.names[service] = lambda: cluster.selected(namespace, headless["spec"]["selector"])
         cluster.sets.append(self)
         # All at a time: podManagementPolicy is Parallel.
@@ -143,6 +144,10 @@ class StatefulSet:
                 "spec.nodeName": f"machine-{ordinal % self._machines}",
             },
         )
+        for ip in pod.ips:
+            self._cluster.dns.pointers[ip_address(ip).reverse_pointer] = (
+                f"{self._name}-{ordinal}.{self._service}"
+            )
         self.pods[ordinal] = pod
         return pod
 

@@ -98,16 +98,18 @@ async def test_no_pod_is_ready_alone_while_dns_fails(kubernetes: Kubernetes, too
     pods.wait_ready()
 
 
-def test_no_pod_is_ready_alone_while_the_others_are_out_of_reach(kubernetes: Kubernetes, tool: Tool) -> None:
+def test_pods_that_start_apart_name_each_other_and_serve_as_minorities(
+    kubernetes: Kubernetes, tool: Tool
+) -> None:
     """On one machine, where pods that are only starting must not wait for each other for ever."""
     kubernetes.network.part([1], [2])
     kubernetes.dns.fails = True
     pods = kubernetes.install(charted(tool, "--set", NO_WAIT_FOR_SEEDS), replicas=2, machines=1)
     # From its first answer on, DNS lists both.
     kubernetes.dns.fails = False
-    waiting = pods.pods.values()
-    wait_until(lambda: all("has other pods" in pod.log.read_text() for pod in waiting), "both say why")
-    assert not any(pod.is_ready for pod in waiting)
+    log = pods.pods[0].log
+    wait_until(lambda: "values that were replaced on cacheservice-1" in log.read_text(), "it names the other")
+    assert "waits some seconds for cacheservice-1" in log.read_text()
     kubernetes.network.heal()
     pods.wait_ready()
 

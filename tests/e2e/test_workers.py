@@ -109,9 +109,9 @@ async def test_workers_are_members_and_end_with_their_parent(start_hosts: StartH
     members = {member.node_id: member for member in host.topology().members}
     assert [member.address for member in members.values()] == host.addresses
     assert {member.host for member in members.values()} == {"n1"}
-    *shown, warning = cli("members", "--target", host.address).stdout.splitlines()
+    *shown, warning, few_nodes = cli("members", "--target", host.address).stdout.splitlines()
     assert warning.startswith("warning: each entry has 1 copy, but replication_factor is 2")
-    assert "WARNING n1-w0 cacheservice.server.missing_replicas" in host.log.read_text()
+    assert "1 failure domain (shared: 'n1')" in few_nodes
     # On a busy machine, a worker may be suspected for a moment.
     assert [line.replace("suspect", "alive").split()[:4] for line in shown] == [
         ["node_id", "address", "state", "zone"],

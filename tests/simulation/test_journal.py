@@ -10,8 +10,10 @@ from random import Random
 import pytest
 
 from cacheservice.errors import NotOnDisk
+from cacheservice.node.cluster.availability import assess
 from cacheservice.node.operations import Increment, IncrementResult, Set, SetResult
 from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
+from cacheservice.server.status import facts_of
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
 from tests.simulation.test_snapshots import read
@@ -288,9 +290,7 @@ def test_nothing_is_lost_whichever_nodes_run(seed: int) -> None:
 
 
 @pytest.mark.parametrize("return_empty", [False, True])
-def test_keys_are_refused_until_their_nodes_are_forgotten(
-    caplog: pytest.LogCaptureFixture, return_empty: bool
-) -> None:
+def test_keys_are_refused_until_their_nodes_are_forgotten(return_empty: bool) -> None:
     async def scenario() -> None:
         counters = Counters(0, 3)
         world, survivor = counters.world, counters.world.nodes["n1"]
@@ -305,7 +305,7 @@ def test_keys_are_refused_until_their_nodes_are_forgotten(
                 world.start(name)
             await world.until_whole(60)
             assert await counters.increment() == 0
-            assert "cacheservice forget n2 n3" in caplog.text
+            assert "cacheservice forget n2 n3" in str(assess(facts_of(survivor.node)).outages)
             assert await survivor.node.agreement.forget(["n2", "n3"])
             await world.until_whole(30)
             assert await read(survivor, COUNTERS) == held

@@ -57,6 +57,7 @@ HOT_PATH = (
 )
 LEFT_OUT = {
     "client/batching/abandoned.py",
+    "node/cluster/availability.py",
     "node/cluster/configuration.py",
     "node/cluster/joining.py",
     "node/cluster/succession.py",

@@ -543,9 +543,8 @@ class Agreement:
     def _learn(self, node_id: str, status: Status, sent_at: int) -> None:
         if not status.progress.has_failing_disk:
             self.failing_disks.discard(node_id)
-        elif node_id not in self.failing_disks:
+        else:
             self.failing_disks.add(node_id)
-            _log.warning("the disk of %s fails or is slow; see that node's log", node_id)
         _, theirs, is_committed = status.vote
         if is_committed:
             self._commit(theirs.term)
@@ -758,26 +757,7 @@ def _responses(node_ids: list[str], statuses: list[Status | None]) -> dict[str, 
     return {node_id: status for node_id, status in zip(node_ids, statuses, strict=True) if status is not None}
 
 
-def _long_awaited(configuration: Configuration) -> list[str]:
-    """Returns the awaited nodes, without those that are only excluded and may be back in a moment."""
-    excluded = configuration.seats.keys() - configuration.members
-    return [node_id for node_id in configuration.awaited() if node_id not in excluded]
-
-
 def _log_change(before: Configuration, after: Configuration) -> None:
-    awaited, were_awaited = _long_awaited(after), _long_awaited(before)
-    if restarted := after.members.intersection(awaited) - before.members.intersection(were_awaited):
-        _log.warning(
-            "these nodes run without data that they had earlier: %s. Check which volumes they have mounted",
-            ", ".join(sorted(restarted)),
-        )
-    if awaited and awaited != were_awaited:
-        _log.warning(
-            "refusing some journaled or strict keys until these nodes are back with their data: %s. "
-            "If the data is lost for good, run `cacheservice forget %s`",
-            ", ".join(awaited),
-            " ".join(awaited),
-        )
     unheard = before.volatile.absent_voters(after.seats) if before.term and not before.may_be_split else set()
     if not after.volatile.disks and (not before.term or before.volatile.disks):
         _log.warning("dropping any entries of default keys: no node has an up-to-date copy of them")
@@ -790,9 +770,8 @@ def _log_change(before: Configuration, after: Configuration) -> None:
     if before.members != after.members:
         excluded = ", ".join(sorted(after.seats.keys() - after.members))
         _log.info(
-            "term %d: writes go to %s%s%s",
+            "term %d: writes go to %s%s",
             after.term >> PROPOSER_BITS,
             ", ".join(sorted(after.members)),
             excluded and f"; keeping hints for {excluded}",
-            "; continuing without a majority" if after.volatile.is_minority else "",
         )

@@ -53,7 +53,9 @@ class AdminServicer:
         snapshots: Snapshots,
         relay: Callable[[pb.RelayRequest, float], Awaitable[pb.RelayResponse]],
         regions: Callable[[], Iterable[pb.RegionStats]],
+        status: Callable[[], pb.StatusResponse],
     ) -> None:
+        self._status = status
         self._relay = relay
         self._regions = regions
         self._slow_calls = slow_calls
@@ -65,6 +67,9 @@ class AdminServicer:
         self._admission = admission
         self._clock = clock
         self._started = clock.now_ms()
+
+    async def Status(self, request: pb.StatusRequest, context: Context) -> pb.StatusResponse:
+        return self._status()
 
     async def Stats(self, request: pb.StatsRequest, context: Context) -> pb.StatsResponse:
         parts = self._node.shard.store.parts

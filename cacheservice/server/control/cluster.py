@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from cacheservice.errors import NotReady
-from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.rpc.server import Context
@@ -49,7 +48,8 @@ class ClusterServicer:
             virtual_nodes=self._node.ring.virtual_nodes,
             replication_factor=self._node.ring.replication_factor,
             members=[
-                gossip_codec.member_to_proto(member, self._reason(member)) for member in self._gossip.members
+                gossip_codec.member_to_proto(member, self._gossip.reason(member.node_id))
+                for member in self._gossip.members
             ],
             protected_keys=self._protected_keys(),
         )
@@ -63,15 +63,3 @@ class ClusterServicer:
             if (policy.guarantee is not Guarantee.VOLATILE) != by_default
         ]
         return pb.ProtectedKeys(by_default=by_default, exceptions=sorted(exceptions))
-
-    def _reason(self, member: Member) -> str:
-        """Returns gossip's reason for the member's state, and whether it is excluded or its disk fails."""
-        node, node_id, reasons = self._node, member.node_id, []
-        current = node.ownership.configuration
-        if member.label == "alive" and current.term and node_id not in current.members:
-            reasons.append("excluded: it serves no keys")
-        if node_id in node.agreement.failing_disks or (
-            node_id == node.node_id and node.progress().has_failing_disk
-        ):
-            reasons.append("its disk fails or is slow")
-        return "; ".join(filter(None, (*reasons, self._gossip.reason(node_id))))

@@ -12,7 +12,13 @@ from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.wire import from_call
 
-_METHODS: Final = {"stats": "Stats", "hot_keys": "HotKeys", "big_keys": "BigKeys", "snapshot": "Snapshot"}
+_METHODS: Final = {
+    "stats": "Stats",
+    "hot_keys": "HotKeys",
+    "big_keys": "BigKeys",
+    "snapshot": "Snapshot",
+    "status": "Status",
+}
 """The rpc for each field of a RelayRequest."""
 
 

@@ -38,6 +38,7 @@ from cacheservice.membership.messages import (
 from cacheservice.rpc.channel import CallFailed, Channel, ConnectFailed, stub
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.server.peers.pod_names import PodNames
 from cacheservice.server.peers.seeds import Seeds
 from cacheservice.server.process.background import supervise
 from cacheservice.v1 import peer_pb2
@@ -128,6 +129,7 @@ class Gossip:
         self._core = core
         self._cluster_id = cluster_id
         self._seeds = Seeds(seeds, siblings, lambda addresses: self._handle(SeedsResolved(addresses)))
+        self.pod_names = PodNames(self._seeds)
         self._channels = channels
         self._clock = clock
         self._on_change = on_change

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from time import monotonic
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from cacheservice.server.config import Settings
 from cacheservice.server.peers.admin import admin_of
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
+from cacheservice.status import merge_statuses
 from cacheservice.v1 import admin_pb2
 from cacheservice.wire import from_call
 
@@ -33,7 +35,15 @@ MAX_KEYS: Final = 10
 class ClusterReport:
     """Builds the status page's report on demand, by querying every member's admin service."""
 
-    def __init__(self, settings: Settings, node: Node, gossip: Gossip, channels: PeerChannels) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        node: Node,
+        gossip: Gossip,
+        channels: PeerChannels,
+        own_status: Callable[[], admin_pb2.StatusResponse],
+    ) -> None:
+        self._own_status = own_status
         self._cluster_id = settings.cluster_id
         self._shows_keys = settings.http_keys == "shown"
         self._timeout = max(STATS_TIMEOUT_SECONDS, settings.forward_timeout_seconds)
@@ -64,10 +74,14 @@ class ClusterReport:
     async def _query_members(self) -> bytes:
         shares = self._node.peers.view.ring.shares()
         members = sorted(self._gossip.members, key=lambda member: member.node_id)
+        status, reports = await asyncio.gather(
+            self._status(members), asyncio.gather(*(self._member_report(each, shares) for each in members))
+        )
         report = {
             "cluster_id": self._cluster_id,
             "shows_keys": self._shows_keys,
-            "members": await asyncio.gather(*(self._member_report(member, shares) for member in members)),
+            "status": status,
+            "members": reports,
         }
         if self._shows_keys:
             report["big_keys"] = self._big_keys
@@ -77,6 +91,21 @@ class ClusterReport:
                     self._search([each for each in members if each.is_reachable])
                 )
         return json.dumps(report).encode()
+
+    async def _status(self, members: list[Member]) -> dict[str, Any]:
+        """Returns what `cacheservice status --json` does, for the members that this node reaches."""
+        others = [each for each in members if each.is_reachable and each.node_id != self._node.node_id]
+        found = await asyncio.gather(*map(self._status_of, others))
+        return merge_statuses([self._own_status(), *filter(None, found)]).as_json()
+
+    async def _status_of(self, member: Member) -> admin_pb2.StatusResponse | None:
+        with suppress(CallFailed, CacheServiceError):
+            admin = admin_of(self._channels, member)
+            status: admin_pb2.StatusResponse = await admin.Status(
+                admin_pb2.StatusRequest(), timeout=self._timeout
+            )
+            return status
+        return None
 
     async def _member_report(self, member: Member, shares: Mapping[str, float]) -> dict[str, Any]:
         report: dict[str, Any] = {

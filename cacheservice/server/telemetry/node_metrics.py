@@ -13,6 +13,7 @@ from opentelemetry.sdk.metrics.export import Metric
 from cacheservice.certificates import Certificates
 from cacheservice.latency import REASONS
 from cacheservice.node.budgets import UNRESTRICTED
+from cacheservice.node.cluster.availability import Availability, Cause, Served
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
@@ -81,7 +82,9 @@ class NodeMetrics:
         certificates: Certificates | None,
         redis: RedisStats,
         links: RegionLinks,
+        availability: Callable[[], Availability],
     ) -> None:
+        self._availability = availability
         self._redis = redis
         self._links = links
         self._settings = settings
@@ -402,7 +405,7 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.cluster.members_missing",
             "{member}",
-            "Nodes that the ring lacks to reach min_members. Above 0, this node refuses writes.",
+            "Nodes that the ring lacks to reach min_members. Above 0, this node serves nothing.",
             max(0, self._settings.min_members - len(node.peers.view.ring.members)),
         )
         handoff, replicator = node.handoff, node.replicator
@@ -470,10 +473,8 @@ class NodeMetrics:
     def _agreement(self, series: Series) -> None:
         ownership = self._node.ownership
         current = ownership.configuration
-        unavailable = {
-            each.name.lower(): int(current.term > 0 and current.refuses_keys(each))
-            for each in sorted(self._node.shard.namespaces.guarantees)
-        }
+        found = self._availability()
+        served = {each.name.lower(): found.served(each) for each in found.outages}
         series.counter(
             "cacheservice.cluster.terms",
             "{term}",
@@ -490,19 +491,19 @@ class NodeMetrics:
             "cacheservice.cluster.minority",
             "",
             "1 while this node goes on without a majority of the cluster, otherwise 0.",
-            int(ownership.is_minority),
+            int(found.warns_of(Cause.MINORITY)),
         )
         series.gauge(
             "cacheservice.node.serving",
             "",
-            "1 while this node takes part in writes and holds its lease, otherwise 0.",
-            int(ownership.is_serving()),
+            "1 while this node is a member and serves any keys, otherwise 0.",
+            int(ownership.joined > 0 and max(served.values()) > Served.NONE),
         )
         series.gauge(
             "cacheservice.keys.unavailable",
             "",
-            "1 while keys are refused for lack of a majority or of a reachable copy, otherwise 0.",
-            by("cacheservice.guarantee", unavailable),
+            "1 while this node refuses some or all keys of the guarantee, otherwise 0.",
+            by("cacheservice.guarantee", {name: int(each < Served.ALL) for name, each in served.items()}),
         )
 
     def _disk(self, series: Series) -> None:

@@ -24,6 +24,7 @@ from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers
 from cacheservice.server.readiness import Health
 from cacheservice.server.regions.links import RegionLinks
+from cacheservice.server.status import NodeStatus
 from cacheservice.server.telemetry.cluster_report import ClusterReport
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
 from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_environment
@@ -94,6 +95,7 @@ class NodeTelemetry:
         snapshots: SnapshotStats,
         topics: Topics,
         links: RegionLinks,
+        status: NodeStatus,
     ) -> None:
         """Starts collecting metrics from the given components, and pushing them if configured."""
         if not self._is_enabled:
@@ -113,8 +115,9 @@ class NodeTelemetry:
             self._certificates,
             self.redis,
             links,
+            status.current,
         )
-        self._report = ClusterReport(self._settings, node, gossip, channels)
+        self._report = ClusterReport(self._settings, node, gossip, channels, status.response)
         self._delay.start()
         if self._exporter is not None:
             self._push = MetricsPusher(self._exporter, self._metrics.collect, self.resource)

@@ -35,6 +35,7 @@ def test_the_table_has_all_commands() -> None:
         ["delete", "missing"],
         ["touch", "missing", "9"],
         ["set", "missing", "v", "--if-present"],
+        ["status"],
         ["members"],
         ["ring"],
         ["scan"],
@@ -56,6 +57,7 @@ def test_a_miss_is_a_result_too(target: tuple[str, str], command: list[str]) -> 
     [
         *(["get", "k"], ["set", "k", "v"], ["delete", "k"], ["touch", "k", "9"], ["incr", "k"]),
         *(
+            ["status"],
             ["ping"],
             ["inspect", "k"],
             ["members"],

@@ -207,7 +207,7 @@ async def test_a_killed_node_is_shown_in_words_and_in_red(
     await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
     await asyncio.to_thread(victim.wait_ready)
     banner = browser_page.get_by_role("status")
-    await expect(banner).to_have_text("All 2 nodes are up.", timeout=3 * WAIT_MS)
+    await expect(banner).to_have_text("All 2 nodes are up. Default keys are served.", timeout=3 * WAIT_MS)
 
     victim.kill()
     await expect(banner).to_have_text(re.compile(r"n2 is (not responding|down)\. 1 of 2 nodes is up"))
@@ -216,6 +216,19 @@ async def test_a_killed_node_is_shown_in_words_and_in_red(
 
     await browser_page.context.set_offline(True)
     await expect(banner).to_contain_text("The figures below are out of date")
+
+
+async def test_keys_that_are_refused_are_shown_with_what_to_do(
+    stack: AsyncExitStack, browser_page: Page
+) -> None:
+    node = await started(stack, http_listen="127.0.0.1:0", namespaces={"cart": {"consistency": "strict"}})
+    await browser_page.goto(f"http://127.0.0.1:{node.http_port}/")
+    banner = browser_page.get_by_role("status")
+    await expect(banner).to_contain_text("Strict keys are not served. Default keys are served.")
+    await expect(banner).to_have_css("background-color", RED)
+    await expect(browser_page.locator("#problems p").first).to_contain_text(
+        "To do: add nodes on other machines"
+    )
 
 
 @pytest.mark.soak
@@ -247,7 +260,7 @@ async def test_the_demo_fails_no_read_when_a_node_is_killed(
     await reach(35)
     await browser_page.screenshot(path=pictures / "page.png", full_page=True)
     nodes[2].kill()
-    await expect(browser_page.get_by_role("status")).to_have_text("n3 is down. 2 of 3 nodes are up.")
+    await expect(browser_page.get_by_role("status")).to_contain_text("n3 is down. 2 of 3 nodes are up.")
     await reach(60)
     bottom = await browser_page.locator("#nodes").evaluate("table => table.getBoundingClientRect().bottom")
     await browser_page.set_viewport_size({"width": 1_100, "height": round(bottom) + 27})

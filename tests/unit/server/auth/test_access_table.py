@@ -85,6 +85,7 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("Health/Check", {}, ALL),
     ("Health/Watch", {}, ALL),
     ("ServerReflection/ServerReflectionInfo", {"list_services": ""}, ALL),
+    ("AdminService/Status", {}, OPERATORS),
     ("AdminService/Stats", {}, OPERATORS),
     ("AdminService/HotKeys", {}, OPERATORS),
     ("AdminService/BigKeys", {}, OPERATORS),

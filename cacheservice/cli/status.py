@@ -1,0 +1,125 @@
+"""status: says whether the cluster serves its keys, why not, and what to do."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterator, Sequence
+
+import typer
+
+from cacheservice.cli.connecting import TIMEOUT_SECONDS, Admin, open_client, with_tls_flags
+from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, print_json, printable, run, split_targets
+from cacheservice.client import Client
+from cacheservice.errors import format_names
+from cacheservice.rpc.channel import CallFailed
+from cacheservice.status import ClusterStatus, Finding, merge_statuses
+from cacheservice.v1.admin_pb2 import StatusRequest, StatusResponse
+from cacheservice.wire import from_call
+
+_ROUNDS = 2
+"""After the targets, the nodes that they know are asked, and then those that these know."""
+_MAX_FINDINGS = 5
+"""Maximum number of reasons for each kind of key, and of warnings, on the screen."""
+
+
+@with_tls_flags
+def status(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
+    """Show whether each kind of key is served, why not, and what to do.
+
+    Asks all nodes that the targets know of. The exit code is 0 if all keys are served, also with warnings,
+    and otherwise 1.
+    """
+    found, silent = run(_ask_cluster(split_targets(target)))
+    cluster_id, merged = next(iter(found.values())).cluster_id, merge_statuses(found.values())
+    if json:
+        print_json({"cluster_id": cluster_id, "nodes": sorted(found), "silent": silent, **merged.as_json()})
+    else:
+        nodes = f"{len(found)} of {len(found) + len(silent)} nodes responded: {format_names(found)}"
+        print(printable(f"cluster {cluster_id}: {nodes}{f'; not {format_names(silent)}' if silent else ''}"))
+        print(*map(printable, _screen(merged)), sep="\n")
+    if not merged.is_served:
+        raise typer.Exit(1)
+
+
+async def status_of_targets(addresses: Sequence[str]) -> ClusterStatus:
+    """Returns the status as these nodes see it. It is empty for a caller without an operator's rights."""
+    if not addresses:
+        return merge_statuses([])
+    async with open_client(addresses) as client:
+        replies = await asyncio.gather(*(_ask(client, address) for address in addresses))
+    return merge_statuses([reply for reply in replies if isinstance(reply, StatusResponse)])
+
+
+def print_problems(merged: ClusterStatus, *, with_warnings: bool = True) -> None:
+    """Prints a line for each problem, for other commands. What to do depends on nodes that were not asked."""
+    lines = [f"{verdict.headline}: {each.reason}" for verdict in merged.verdicts for each in verdict.findings]
+    for line in [*lines, *(each.reason for each in merged.warnings if with_warnings)]:
+        print(f"warning: {printable(line)}", flush=True)
+    if lines:
+        print("`cacheservice status` says what to do", flush=True)
+
+
+def _screen(merged: ClusterStatus) -> Iterator[str]:
+    actions: set[str] = set()
+
+    def lines(prefix: str, findings: Sequence[Finding]) -> Iterator[str]:
+        for finding in findings[:_MAX_FINDINGS]:
+            yield f"{prefix}{finding.reason}"
+            if finding.action not in actions:
+                actions.add(finding.action)
+                yield f"  to do: {finding.action}"
+                yield f"  see:   {finding.runbook}"
+        if len(findings) > _MAX_FINDINGS:
+            yield f"  and {len(findings) - _MAX_FINDINGS} more, which --json shows"
+
+    for verdict in merged.verdicts:
+        yield from ("", verdict.headline, *lines("  why:   ", verdict.findings))
+    if merged.warnings:
+        yield from ("", *lines("warning: ", merged.warnings))
+
+
+async def _ask_cluster(targets: Sequence[str]) -> tuple[dict[str, StatusResponse], list[str]]:
+    """Returns the statuses by node id, and the members that gave none. Raises if no target responds."""
+    async with open_client(targets) as client:
+        replies = dict(
+            zip(targets, await asyncio.gather(*(_ask(client, each) for each in targets)), strict=True)
+        )
+        reached = {address: reply for address, reply in replies.items() if isinstance(reply, StatusResponse)}
+        if not reached:
+            failure = replies[targets[0]]
+            assert isinstance(failure, CallFailed)
+            raise client.nodes.with_connect_error(targets[0], from_call(*failure.status))
+        relay, first = next(iter(reached.items()))
+        found = {each.node_id: each for each in reached.values() if each.cluster_id == first.cluster_id}
+        asked: set[tuple[str, str]] = set()
+        for _ in range(_ROUNDS):
+            known = {each for status in found.values() for each in _others(status) if each[0] not in found}
+            calls = [call for each in sorted(known - asked) for call in _ways_to(client, relay, *each)]
+            asked |= known
+            for reply in await asyncio.gather(*calls):
+                if isinstance(reply, StatusResponse) and reply.cluster_id == first.cluster_id:
+                    found[reply.node_id] = reply
+    return found, sorted({node_id for node_id, _ in asked if node_id}.difference(found))
+
+
+def _others(status: StatusResponse) -> list[tuple[str, str]]:
+    """Returns the ids and addresses of the nodes that one knows of. The id of a seed is empty."""
+    return [*status.addresses.items(), *(("", seed) for seed in status.other_seeds)]
+
+
+def _ways_to(
+    client: Client, relay: str, node_id: str, address: str
+) -> Iterator[Awaitable[StatusResponse | CallFailed]]:
+    """Only a direct call passes a partition, and only a relayed one a port-forward."""
+    yield _ask(client, address)
+    if node_id:
+        yield _ask(client, relay, node_id)
+
+
+async def _ask(client: Client, address: str, relay_to: str = "") -> StatusResponse | CallFailed:
+    try:
+        return await Admin(client.nodes.at(address), relay_to).Status(
+            StatusRequest(), timeout=TIMEOUT_SECONDS
+        )
+    except CallFailed as failure:
+        return failure

@@ -1,0 +1,376 @@
+"""Says which keys a node serves, why it refuses the others, and what an operator should do about it.
+
+`assess` is the only source of these words. The log, the gauges, the status page and the commands repeat them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum, StrEnum
+from math import ceil, inf
+
+from cacheservice.errors import format_names
+from cacheservice.node.cluster.agreement import OVERDUE_MS, PATIENCE_MS
+from cacheservice.node.cluster.configuration import MIN_STRICT_COPIES, Configuration, Placement
+from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.ring import shared_ring
+
+DEBOUNCE_MS = 1_000
+"""Time for which a problem must last before it is shown. Requests wait out an ordinary change of the term."""
+RECOMMENDED_NODES = 3
+KINDS = {Guarantee.VOLATILE: "default", Guarantee.DURABLE: "journaled", Guarantee.STRICT: "strict"}
+"""What the documentation calls the keys of each guarantee."""
+
+
+class Cause(StrEnum):
+    """The kinds of problems. Each value is the anchor of an entry in docs/operations/runbook.md."""
+
+    STARTING = "a-node-does-not-become-ready"
+    TOO_FEW_MEMBERS = "fewer-nodes-than-min_members"
+    NO_MAJORITY = "no-majority"
+    NO_TERM = "the-nodes-keep-changing-terms"
+    MISSING_DATA = "keys-wait-for-missing-nodes"
+    FAILING_DISK = "a-disk-fails-or-is-full"
+    MINORITY = "a-minority-serves"
+    DOWN = "a-node-is-down"
+    EXCLUDED = "a-node-is-excluded"
+    MISSING_REPLICAS = "entries-have-too-few-copies"
+    FEW_NODES = "fewer-than-three-nodes"
+    DRAINING = "a-node-is-draining"
+
+
+class Served(IntEnum):
+    NONE = 1
+    PARTLY = 2
+    """Some keys, or some operations, are refused."""
+    ALL = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Nodes that see the same problem use the same words, so that a report of all nodes can merge them."""
+
+    cause: Cause
+    reason: str
+    action: str
+    """The one thing to do. It begins with "nothing" if the problem ends by itself."""
+    unreachable: frozenset[str] = frozenset()
+    """The nodes, or addresses of seeds, whose silence is the reason. They may run behind a partition."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    served: Served
+    problem: Problem
+
+
+@dataclass(frozen=True, slots=True)
+class Availability:
+    outages: Mapping[Guarantee, Outage | None]
+    """For each guarantee in use; None if all its keys are served."""
+    warnings: tuple[Problem, ...] = ()
+    """At most one for each cause, the most urgent first."""
+
+    @property
+    def is_starting(self) -> bool:
+        return any(outage and outage.problem.cause is Cause.STARTING for outage in self.outages.values())
+
+    def served(self, guarantee: Guarantee) -> Served:
+        outage = self.outages[guarantee]
+        return Served.ALL if outage is None else outage.served
+
+    def warns_of(self, cause: Cause) -> bool:
+        return any(warning.cause is cause for warning in self.warnings)
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """What a node knows at one moment. Most fields are those of `Agreement` and `Ownership`."""
+
+    node_id: str
+    guarantees: frozenset[Guarantee]
+    view: ClusterView
+    configuration: Configuration = field(default_factory=Configuration)
+    starting: str | None = None
+    """What a starting node waits for, perhaps with the remedy as further sentences; None after its start."""
+    is_member: bool = True
+    has_lease: bool = True
+    has_quorum: bool = True
+    patience_left_ms: int | None = None
+    min_members: int = 0
+    has_too_few_members: bool = False
+    unreachable: frozenset[str] = frozenset()
+    recently_dead: frozenset[str] = frozenset()
+    """Gossip remembers dead nodes long after others have replaced them."""
+    failing_disks: frozenset[str] = frozenset()
+    slow_nodes: frozenset[str] = frozenset()
+    silent_seeds: frozenset[str] = frozenset()
+
+
+def assess(facts: Facts) -> Availability:
+    """Returns what the node serves at this moment. `Debouncer` hides what passes quickly."""
+    guarantees = sorted(facts.guarantees)
+    if facts.starting is not None or not facts.configuration.term:
+        return Availability(dict.fromkeys(guarantees, Outage(Served.NONE, _starting(facts))))
+    outages = {each: _outage(facts, each) for each in guarantees}
+    blamed = {name for outage in outages.values() if outage for name in outage.problem.unreachable}
+    return Availability(outages, tuple(_warnings(facts, blamed)))
+
+
+class Debouncer:
+    """Hides a problem until it has lasted for DEBOUNCE_MS. It must see several assessments in that time."""
+
+    _AT_ONCE = (Cause.MISSING_REPLICAS, Cause.FEW_NODES, Cause.DRAINING)
+
+    def __init__(self) -> None:
+        # An outage counts from its beginning although its cause changes. The first is the node's start.
+        self._since: dict[Guarantee | Cause, float] = dict.fromkeys(Guarantee, -inf)
+        self._outages: Mapping[Guarantee, Outage | None] = {}
+
+    def lasting(self, found: Availability, now_ms: int) -> Availability:
+        outages = {guarantee: outage for guarantee, outage in found.outages.items() if outage}
+        is_between_terms = any(each.problem.cause is Cause.NO_TERM for each in outages.values())
+        present: list[Guarantee | Cause] = [*outages, *(each.cause for each in found.warnings)]
+        if is_between_terms:
+            present.append(Cause.NO_TERM)
+        self._since = {each: self._since.get(each, now_ms) for each in present}
+        shown = {*self._AT_ONCE, *(each for each, at in self._since.items() if now_ms - at >= DEBOUNCE_MS)}
+        # A short change of the term does not replace the reason of another outage either.
+        if not is_between_terms or Cause.NO_TERM in shown or not self._outages:
+            self._outages = {each: outages[each] if each in shown else None for each in found.outages}
+        return Availability(self._outages, tuple(each for each in found.warnings if each.cause in shown))
+
+
+def _starting(facts: Facts) -> Problem:
+    reason, _, remedy = (facts.starting or "it has not joined its cluster yet").partition(". ")
+    action = remedy[:1].lower() + remedy[1:] or f"if that lasts, read the log of {facts.node_id}"
+    return Problem(Cause.STARTING, f"{facts.node_id} is starting: {reason}", action)
+
+
+def _outage(facts: Facts, guarantee: Guarantee) -> Outage | None:
+    current = facts.configuration
+    # A node that is no member forwards requests, for which one member is enough.
+    others = current.members - facts.unreachable - {facts.node_id}
+    can_route = facts.has_lease if facts.is_member else bool(others)
+    reachable = {each.node_id for each in facts.view.ring.members} - facts.unreachable
+    if facts.has_too_few_members or (not can_route and len(reachable) < facts.min_members):
+        return Outage(Served.NONE, _too_few_members(facts, reachable))
+    if not can_route:
+        return Outage(Served.NONE, _no_route(facts, guarantee))
+    if guarantee is Guarantee.STRICT and guarantee not in current.placements:
+        return Outage(Served.NONE, _strict_has_not_begun(current))
+    placed = current.placements.get(guarantee, current.volatile)
+    if placed.term != current.term:
+        return Outage(Served.NONE, _no_quorum(facts, placed.absent_voters(current.seats)))
+    problem = _partial_outage(facts, guarantee, placed)
+    return None if problem is None else Outage(Served.PARTLY, problem)
+
+
+def _too_few_members(facts: Facts, reachable: Collection[str]) -> Problem:
+    silent = facts.unreachable | (facts.view.dead & facts.recently_dead)
+    return Problem(
+        Cause.TOO_FEW_MEMBERS,
+        f"min_members is {facts.min_members}, but the only nodes in reach are: {format_names(reachable)}",
+        f"bring {format_names(silent)} back, or start other nodes" if silent else "start more nodes",
+        silent,
+    )
+
+
+def _no_route(facts: Facts, guarantee: Guarantee) -> Problem:
+    current = facts.configuration
+    silent = facts.unreachable
+    if facts.is_member and (facts.has_quorum or not silent):
+        return Problem(
+            Cause.NO_TERM,
+            "the nodes have not agreed on a new term yet",
+            "if that lasts, look for nodes that stall or lose packets",
+        )
+    if guarantee is not Guarantee.VOLATILE:
+        placed = current.placements.get(guarantee, current.volatile)
+        return _no_quorum(facts, silent.intersection(name for name, _ in placed.voters[-1]) or silent)
+    side = format_names(current.members - silent | {facts.node_id})
+    reason = f"no majority: {_away(facts, silent)}"
+    return Problem(Cause.NO_MAJORITY, reason, f"nothing: {side} will serve alone {_when(facts)}", silent)
+
+
+def _when(facts: Facts) -> str:
+    """Says when this node will serve all default keys without a majority."""
+    if facts.patience_left_ms is None:
+        return f"{PATIENCE_MS // 1_000} s after a client's first request"
+    return f"in {ceil(facts.patience_left_ms / 1_000)} s" if facts.patience_left_ms else "at the next request"
+
+
+def _no_quorum(facts: Facts, absent: Collection[str]) -> Problem:
+    if not absent:
+        return Problem(
+            Cause.FAILING_DISK,
+            "no majority of the nodes can save its votes",
+            "free or repair the disks of the nodes whose logs report errors",
+        )
+    return _waits_for(facts, Cause.NO_MAJORITY, "no majority", absent)
+
+
+def _waits_for(facts: Facts, cause: Cause, what: str, absent: Collection[str]) -> Problem:
+    command = f"cacheservice forget {' '.join(sorted(absent))}"
+    return Problem(
+        cause,
+        f"{what}: {_away(facts, absent)}",
+        f"bring {format_names(absent)} back with the same data; only if it is lost, run `{command}`",
+        facts.unreachable.intersection(absent),
+    )
+
+
+def _away(facts: Facts, absent: Collection[str]) -> str:
+    """Describes nodes that are missed. One that is a member and responds has another folder than it had."""
+    emptied = facts.configuration.members.intersection(absent) - facts.unreachable
+    parts = [
+        _subject(names, *verbs)
+        for names, verbs in (
+            (set(absent) - emptied, ("is away", "are away")),
+            (emptied, ("runs without its earlier data", "run without their earlier data")),
+        )
+        if names
+    ]
+    return ", and ".join(parts) or "no member is in reach"
+
+
+def _strict_has_not_begun(current: Configuration) -> Problem:
+    domains = shared_ring(current.target).failure_domain_count
+    if domains < MIN_STRICT_COPIES:
+        return Problem(
+            Cause.FEW_NODES,
+            f"strict namespaces need {MIN_STRICT_COPIES} failure domains, and the cluster has {domains}",
+            "add nodes on other machines",
+        )
+    return Problem(
+        Cause.MISSING_DATA,
+        "strict namespaces have not begun yet",
+        "if that lasts, start the nodes that are missing",
+    )
+
+
+def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Problem | None:
+    current = facts.configuration
+    awaited = placed.awaited(current.seats)
+    if guarantee is Guarantee.VOLATILE and awaited:
+        return Problem(
+            Cause.MISSING_DATA,
+            f"some keys have no up-to-date copy in reach: {_away(facts, awaited)}",
+            f"nothing: these keys become misses within {OVERDUE_MS // 1_000} s",
+            facts.unreachable & awaited,
+        )
+    if awaited:
+        return _waits_for(facts, Cause.MISSING_DATA, "some keys have no up-to-date copy in reach", awaited)
+    if current.volatile.is_contested:
+        absent = current.volatile.absent_voters(current.seats)
+        return Problem(
+            Cause.NO_MAJORITY,
+            f"exactly half of the nodes serve only reads and plain writes: {_away(facts, absent)}",
+            f"nothing: {format_names(current.members)} will serve everything {_when(facts)}",
+            facts.unreachable & absent,
+        )
+    if guarantee is Guarantee.VOLATILE:
+        return None
+    if placed.has_lost_keys():
+        return Problem(
+            Cause.MISSING_DATA,
+            "a disk was lost, and the remaining copies of its keys are being merged",
+            "nothing: that takes as long as a handoff",
+        )
+    failing = facts.failing_disks & current.members
+    return _failing_disks(failing) if failing else None
+
+
+def _failing_disks(nodes: Collection[str]) -> Problem:
+    names = format_names(nodes)
+    return Problem(
+        Cause.FAILING_DISK,
+        f"the disk of {names} fails or is slow",
+        f"free or replace the disk; the log of {names} has the error",
+    )
+
+
+def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
+    """`blamed` are the silent nodes that an outage names already."""
+    current, view = facts.configuration, facts.view
+    in_ring = {each.node_id for each in view.ring.members}
+    down = (view.dead & facts.recently_dead) | (facts.unreachable & in_ring)
+    absent = down
+    missed = (facts.silent_seeds | current.volatile.absent_voters(current.seats)) - current.members
+    # A new cluster takes a moment to notice that its last seed has joined.
+    lacks_majority = current.volatile.is_minority and (missed or current.volatile.majority_term)
+    if lacks_majority and not facts.has_too_few_members:
+        yield _minority(facts, missed)
+        blamed, absent = blamed | missed, down | missed
+    if unnamed := down - blamed:
+        yield Problem(
+            Cause.DOWN,
+            _subject(unnamed, "does not respond", "do not respond"),
+            f"bring {format_names(unnamed)} back, or start other nodes instead",
+            unnamed,
+        )
+    if failing := facts.failing_disks - down:
+        yield _failing_disks(failing)
+    if excluded := in_ring - current.members - down - facts.failing_disks:
+        yield _excluded(excluded, excluded & facts.slow_nodes)
+    if facts.node_id in in_ring:
+        yield from _too_small(facts, absent)
+    else:
+        yield Problem(
+            Cause.DRAINING,
+            f"{facts.node_id} is draining"
+            if facts.node_id in view.active
+            else f"{facts.node_id} has left the cluster",
+            f"nothing: {facts.node_id} can be stopped once it has left",
+        )
+
+
+def _minority(facts: Facts, missed: frozenset[str]) -> Problem:
+    side = _subject(facts.configuration.members, "serves", "serve")
+    names = format_names(missed) if missed else "the other nodes"
+    instead = "remove what is gone for good from seeds" if facts.silent_seeds else "start other nodes instead"
+    return Problem(
+        Cause.MINORITY,
+        f"{side} without a majority, and may return values that were replaced on {names}",
+        f"bring {names} back, or {instead}",
+        missed,
+    )
+
+
+def _excluded(excluded: Collection[str], slow: Collection[str]) -> Problem:
+    reason = _subject(excluded, "runs, but is excluded", "run, but are excluded")
+    return Problem(
+        Cause.EXCLUDED,
+        f"{reason}: the work of {format_names(slow)} was late" if slow else reason,
+        f"if that lasts, check the network, CPU and disk of {format_names(excluded)}",
+    )
+
+
+def _too_small(facts: Facts, absent: Collection[str]) -> Iterator[Problem]:
+    ring = facts.view.ring
+    domains = ring.failure_domain_count
+    counts = Counter(each.failure_domain for each in ring.members if each.failure_domain)
+    size, action = f"the ring has {_count(domains, 'node', 'nodes')}", "add nodes"
+    if shared := [repr(name) for name, count in counts.items() if count > 1]:
+        size = f"the nodes are in {_count(domains, 'failure domain', 'failure domains')}"
+        size += f" (shared: {format_names(shared)})"
+        action = "add nodes on other machines, with another failure_domain"
+    if absent:
+        action = f"bring {format_names(absent)} back, or start other nodes instead"
+    if ring.replicas_missing:
+        copies = _count(domains, "copy", "copies")
+        reason = f"each entry has {copies}, but replication_factor is {ring.replication_factor}: {size}"
+        yield Problem(Cause.MISSING_REPLICAS, reason, action, frozenset(absent))
+    if domains < RECOMMENDED_NODES and not absent:
+        yield Problem(Cause.FEW_NODES, f"{size}; it takes three to keep a majority when one fails", action)
+
+
+def _subject(names: Collection[str], singular: str, plural: str) -> str:
+    return f"{format_names(names)} {singular if len(names) == 1 else plural}"
+
+
+def _count(number: int, singular: str, plural: str) -> str:
+    return f"{number} {singular if number == 1 else plural}"

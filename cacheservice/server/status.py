@@ -1,0 +1,176 @@
+"""Keeps track of what this node serves, for the rpc `Status` and the gauges, and logs each change."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+
+from cacheservice.clock import Clock
+from cacheservice.node.cluster.agreement import HEARTBEAT_MS
+from cacheservice.node.cluster.availability import (
+    DEBOUNCE_MS,
+    KINDS,
+    Availability,
+    Cause,
+    Debouncer,
+    Facts,
+    Outage,
+    Problem,
+    Served,
+    assess,
+)
+from cacheservice.node.node import Node
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.server.config import Settings
+from cacheservice.server.peers.gossip import Gossip
+from cacheservice.status import headline
+from cacheservice.v1 import admin_pb2 as pb
+
+_log = logging.getLogger(__name__)
+
+START_MS = 10_000
+"""Time after a node's start during which it does not log missing replicas: others may still be starting."""
+
+_SERVED = {Served.NONE: pb.SERVED_NONE, Served.PARTLY: pb.SERVED_PARTLY, Served.ALL: pb.SERVED_ALL}
+
+
+def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], str] = str) -> Facts:
+    """Returns what the node knows now. `name_of` gives the name of the node at a seed's address."""
+    ownership, agreement = node.ownership, node.agreement
+    own_disk = [node.node_id] if node.progress().has_failing_disk else []
+    return Facts(
+        node.node_id,
+        node.shard.namespaces.guarantees,
+        node.peers.view,
+        ownership.configuration,
+        starting,
+        is_member=ownership.joined > 0,
+        has_lease=ownership.is_serving(),
+        has_quorum=agreement.has_quorum,
+        patience_left_ms=agreement.patience_left_ms(),
+        min_members=ownership.min_members,
+        has_too_few_members=ownership.has_too_few_members,
+        unreachable=frozenset(agreement.unreachable),
+        recently_dead=frozenset(node.invalidations.recently_dead()),
+        failing_disks=frozenset(agreement.failing_disks.union(own_disk)),
+        slow_nodes=frozenset(agreement.slow_nodes | agreement.lateness.accused),
+        silent_seeds=frozenset(map(name_of, agreement.silent_seeds)),
+    )
+
+
+class NodeStatus:
+    """`run` must run in the background. `starting` returns `Facts.starting`."""
+
+    def __init__(
+        self, settings: Settings, node: Node, gossip: Gossip, clock: Clock, starting: Callable[[], str | None]
+    ) -> None:
+        self._settings = settings
+        self._node = node
+        self._gossip = gossip
+        self._clock = clock
+        self._starting = starting
+        self._debouncer = Debouncer()
+        self._facts: Facts | None = None
+        self._assessed = Availability({})
+
+    def current(self) -> Availability:
+        facts = facts_of(self._node, self._starting(), self._name_of)
+        if facts != self._facts:  # While a node is away, an assessment walks the whole ring.
+            self._facts, self._assessed = facts, assess(facts)
+        return self._debouncer.lasting(self._assessed, self._clock.now_ms())
+
+    def response(self) -> pb.StatusResponse:
+        found, node = self.current(), self._node
+        missed = {*node.agreement.unreachable, *node.invalidations.recently_dead()}
+        members = [each for each in self._gossip.members if each.is_reachable or each.node_id in missed]
+        seeds = set(self._gossip.other_seeds()).difference(each.address for each in members)
+        return pb.StatusResponse(
+            node_id=node.node_id,
+            cluster_id=self._settings.cluster_id,
+            keys=[
+                pb.KeyStatus(
+                    kind=KINDS[guarantee],
+                    served=_SERVED[found.served(guarantee)],
+                    problem=None if outage is None else _to_proto(outage.problem),
+                )
+                for guarantee, outage in found.outages.items()
+            ],
+            warnings=map(_to_proto, found.warnings),
+            is_starting=found.is_starting,
+            addresses={each.node_id: each.address for each in members},
+            other_seeds=sorted(seeds),
+            ring_epoch=node.ring_epoch(),
+        )
+
+    async def run(self) -> None:
+        """Samples the state for the debouncer and the log, forever. `NodeServer` logs start and drain."""
+        logged, started_at = Availability({}), self._clock.now_ms()
+        while True:
+            found, now = self.current(), self._clock.now_ms()
+            if found.is_starting:
+                started_at = now
+            elif now - started_at >= DEBOUNCE_MS and not found.warns_of(Cause.DRAINING):
+                warnings = [each for each in found.warnings if self._is_news(each, now - started_at)]
+                found = Availability(found.outages, tuple(warnings))
+                _log_changes(logged, found, {*self._node.agreement.unreachable, *self._node.peers.view.dead})
+                logged = found
+            await asyncio.sleep(HEARTBEAT_MS / 1_000)
+
+    def _name_of(self, seed: str) -> str:
+        known = (member.node_id for member in self._gossip.members if member.address == seed)
+        return next(known, "") or self._gossip.pod_names.name_of(seed)
+
+    def _is_news(self, warning: Problem, served_ms: int) -> bool:
+        """Whether to log a warning. A small cluster, and a node that is meant to be alone, are a choice."""
+        if warning.cause is not Cause.MISSING_REPLICAS:
+            return warning.cause is not Cause.FEW_NODES
+        settings = self._settings
+        is_standalone = (
+            len(self._gossip.members) == 1
+            and all(seed in (settings.listen, settings.advertise) for seed in settings.seeds)
+            and "replication_factor" not in settings.model_fields_set
+        )
+        return not is_standalone and (served_ms >= START_MS or bool(warning.unreachable))
+
+
+def _to_proto(problem: Problem) -> pb.Problem:
+    return pb.Problem(
+        cause=problem.cause,
+        reason=problem.reason,
+        action=problem.action,
+        unreachable=sorted(problem.unreachable),
+    )
+
+
+def _log_changes(before: Availability, after: Availability, silent: set[str]) -> None:
+    """Logs a line for each new reason and each recovery. An action that counts down is no change."""
+    changed: dict[Outage | None, list[Guarantee]] = {}
+    for guarantee, outage in after.outages.items():
+        if _reason(outage) != _reason(before.outages.get(guarantee)):
+            changed.setdefault(outage, []).append(guarantee)
+    for outage, guarantees in changed.items():
+        if outage is None:
+            _log.info("%s again", _headline(guarantees, Served.ALL))
+        else:
+            _warn(f"{_headline(guarantees, outage.served)}: ", outage.problem)
+    for warning in after.warnings:
+        if all(warning.reason != each.reason for each in before.warnings):
+            _warn("", warning)
+    for warning in before.warnings:
+        # This warning also ends when another problem names its nodes, or they died long ago.
+        is_still_true = warning.cause is Cause.DOWN and not silent.isdisjoint(warning.unreachable)
+        if not (after.warns_of(warning.cause) or is_still_true):
+            _log.info("no longer true: %s", warning.reason)
+
+
+def _reason(outage: Outage | None) -> str:
+    return "" if outage is None else outage.problem.reason
+
+
+def _headline(guarantees: Iterable[Guarantee], served: Served) -> str:
+    return headline([KINDS[each] for each in guarantees], _SERVED[served])
+
+
+def _warn(prefix: str, problem: Problem) -> None:
+    _log.warning("%s%s. To do: %s", prefix, problem.reason, problem.action)

@@ -1,0 +1,135 @@
+"""Merges the statuses of nodes into that of their cluster, for the commands and the status page.
+
+The reasons and actions are the nodes' own; see node/cluster/availability.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Final
+
+from cacheservice.errors import format_names
+from cacheservice.v1 import admin_pb2 as pb
+
+RUNBOOK: Final = "docs/operations/runbook.md"
+PARTITION: Final = "the-network-is-partitioned"
+"""The cause of a problem that blames nodes which do respond. No single node can tell that."""
+
+_WORDS: Final = {pb.SERVED_ALL: "served", pb.SERVED_PARTLY: "served in part", pb.SERVED_NONE: "not served"}
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A `Problem`, and the nodes that report it."""
+
+    cause: str
+    reason: str
+    action: str
+    nodes: tuple[str, ...]
+
+    @property
+    def runbook(self) -> str:
+        return f"{RUNBOOK}#{self.cause}"
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self) | {"runbook": self.runbook}
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """Whether the cluster serves some kinds of keys."""
+
+    kinds: tuple[str, ...]
+    served: pb.Served.ValueType
+    findings: tuple[Finding, ...]
+    """Why not. Empty if all are served."""
+
+    @property
+    def headline(self) -> str:
+        return headline(self.kinds, self.served)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
+    verdicts: tuple[Verdict, ...]
+    """The worst first. Kinds of keys that fare alike share one."""
+    warnings: tuple[Finding, ...]
+
+    @property
+    def is_served(self) -> bool:
+        return all(verdict.served == pb.SERVED_ALL for verdict in self.verdicts)
+
+    def as_json(self) -> dict[str, Any]:
+        keys = {
+            kind: {
+                "served": pb.Served.Name(verdict.served).removeprefix("SERVED_").lower(),
+                "headline": verdict.headline,
+                "problems": [each.as_json() for each in verdict.findings],
+            }
+            for verdict in self.verdicts
+            for kind in verdict.kinds
+        }
+        return {"keys": keys, "warnings": [each.as_json() for each in self.warnings]}
+
+
+def headline(kinds: Sequence[str], served: pb.Served.ValueType) -> str:
+    """Returns words such as "default and strict keys are not served"."""
+    *others, last = kinds
+    return f"{', '.join(others)}{' and ' if others else ''}{last} keys are {_WORDS[served]}"
+
+
+def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
+    """A kind of key is served if all nodes serve it, apart from starting ones, which get no clients."""
+    ordered = sorted(statuses, key=lambda status: status.node_id)
+    running = [status for status in ordered if not status.is_starting]
+    by_kind: dict[str, dict[str, pb.KeyStatus]] = {}
+    for status in running or ordered:
+        for keys in status.keys:
+            by_kind.setdefault(keys.kind, {})[status.node_id] = keys
+    # A seed that DNS cannot name is known by its address.
+    names = {
+        name: each.node_id
+        for each in running
+        for name in (each.node_id, each.addresses.get(each.node_id, ""))
+    }
+    alike: dict[tuple[pb.Served.ValueType, tuple[Finding, ...]], list[str]] = {}
+    for kind, by_node in by_kind.items():
+        alike.setdefault(_verdict(by_node, names), []).append(kind)
+    verdicts = [Verdict(tuple(kinds), served, findings) for (served, findings), kinds in alike.items()]
+    warnings = [(status.node_id, problem) for status in running for problem in status.warnings]
+    if running:
+        warnings += [(status.node_id, status.keys[0].problem) for status in ordered if status.is_starting]
+    return ClusterStatus(tuple(sorted(verdicts, key=lambda each: each.served)), _merged(warnings, names))
+
+
+def _verdict(
+    by_node: Mapping[str, pb.KeyStatus], running: Mapping[str, str]
+) -> tuple[pb.Served.ValueType, tuple[Finding, ...]]:
+    levels = {keys.served for keys in by_node.values()}
+    problems = [(node_id, keys.problem) for node_id, keys in by_node.items() if keys.served != pb.SERVED_ALL]
+    findings = _merged(problems, running)
+    if len(levels) == 1:
+        return levels.pop(), findings
+    return pb.SERVED_PARTLY, tuple(
+        replace(each, reason=f"on {format_names(each.nodes)}: {each.reason}") for each in findings
+    )
+
+
+def _merged(problems: Iterable[tuple[str, pb.Problem]], running: Mapping[str, str]) -> tuple[Finding, ...]:
+    by_reason: dict[str, dict[str, pb.Problem]] = {}
+    for node_id, problem in problems:
+        by_reason.setdefault(problem.reason, {})[node_id] = problem
+    # Only some nodes may know the details, which follow after a colon.
+    explained = {reason.rpartition(": ")[0] for reason in by_reason}
+    return tuple(_finding(each, running) for reason, each in by_reason.items() if reason not in explained)
+
+
+def _finding(by_node: Mapping[str, pb.Problem], running: Mapping[str, str]) -> Finding:
+    problem, nodes = next(iter(by_node.values())), tuple(by_node)
+    if cut_off := {running[each] for each in problem.unreachable if each in running}:
+        # The nodes' own advice, such as to forget the others, would do harm.
+        one, other = sorted([format_names(nodes), format_names(cut_off)])
+        action = f"all these nodes run: if this lasts, repair the network between {one} and {other}"
+        return Finding(PARTITION, problem.reason, action, nodes)
+    return Finding(problem.cause, problem.reason, problem.action, nodes)
