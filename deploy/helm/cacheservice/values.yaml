@@ -1,6 +1,6 @@
-# Number of pods. With null, the StatefulSet starts with one pod, and `kubectl scale` or an autoscaler sets the number;
-# no upgrade or rollback changes it. Give a number only if you scale through this value alone: Helm 4 refuses to
-# overwrite a number that something else has set (docs/operations/kubernetes.md).
+# Number of pods; run three or more. With null, the StatefulSet starts with one pod, and `kubectl scale` or an
+# autoscaler sets the number; no upgrade or rollback changes it. Give a number only if you scale through this value
+# alone: Helm 4 refuses to overwrite a number that something else has set (docs/operations/kubernetes.md).
 # With volumes and journal=write or strict namespaces, a new release needs 3 or more, or settings.initial_pods.
 replicas: null
 
@@ -23,6 +23,9 @@ resources:
 settings:
   policy: lru
   replication_factor: 2
+  # Pods that are cut off from most others, or start without them, serve possibly outdated values after some seconds.
+  # To refuse all calls instead, give a majority of the pods here (docs/operations/runbook.md).
+  # min_members: 2
   # Stampede protection for Redis clients, here or for a namespace (docs/guides/redis-protocol.md).
   # redis_load_wait_seconds: 0.5
   # The longest lag of your database replicas, here or for a namespace (docs/guides/replica-lag.md).
@@ -153,6 +156,9 @@ metrics:
     annotations: {}
     # Labels for each of these alerts, such as `team: shop`.
     additionalRuleLabels: {}
+    # The address at which your team reads docs/operations/runbook.md, such as in your copy of the repository. Each
+    # alert's `runbook_url` adds the anchor of its entry. Without an address, it has that path.
+    runbookUrl: ""
     # Names of alerts to leave out, such as CacheserviceNodesGone.
     disabled: []
     # Further rules, as in a PrometheusRule. Helm does not expand templates in them.

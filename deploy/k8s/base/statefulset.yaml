@@ -85,7 +85,7 @@ spec:
               value: $(POD_NAMESPACE).$(HEADLESS_SERVICE)
             - name: CACHESERVICE_SEEDS
               value: $(HEADLESS_SERVICE):7700
-            # The ordinal and the seeds show a pod whether other pods exist. If so, it does not serve alone.
+            # With an ordinal, a starting pod also looks for pod 0, which DNS omits while it is Pending.
             - name: CACHESERVICE_ORDINAL
               valueFrom:
                 fieldRef:

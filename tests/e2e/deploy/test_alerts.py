@@ -11,7 +11,9 @@ from typing import NamedTuple
 
 import yaml
 
-from tests.e2e.deploy.rendering import DEPLOY, MONITORING, Object, Tool, charted, of_kind
+from cacheservice.status import RUNBOOK
+from tests.documents import runbook_entries
+from tests.e2e.deploy.rendering import MONITORING, Object, Tool, charted, of_kind
 from tests.programs import installed
 
 FILE = MONITORING / "alerts.yaml"
@@ -20,6 +22,9 @@ ALERTS = {rule["alert"] for rule in GROUPS[0]["rules"]}
 DAY = 86_400
 GONE = "1x10 stale"
 """The series `up` of a pod that is deleted after ten minutes."""
+SERVING = "cacheservice_node_serving"
+UNAVAILABLE = "cacheservice_keys_unavailable"
+NODE_READY = "cacheservice_node_ready"
 UPTIME = "process_uptime_seconds"
 JUST_STARTED = "10+60x60"
 ERRORS = 'cacheservice_log_messages_total{cacheservice_log_level="error"}'
@@ -38,7 +43,12 @@ class Scenario(NamedTuple):
 
 
 def up(*values: str) -> dict[str, str]:
-    return {f'up{{instance="{number}"}}': each for number, each in enumerate(values)}
+    """Nodes that serve whenever they are up."""
+    return of_nodes("up", *values) | of_nodes(SERVING, *(re.sub(r"\b0x", "_x", each) for each in values))
+
+
+def of_nodes(metric: str, *values: str) -> dict[str, str]:
+    return {f'{metric}{{instance="{number}"}}': each for number, each in enumerate(values)}
 
 
 def members(*alive: int) -> dict[str, str]:
@@ -50,8 +60,8 @@ SCENARIOS = {
     "one node is down": Scenario(up("1x60", "1x60", "0x60"), "NodeDown"),
     "two nodes are down": Scenario(up("1x60", "1x9 0x50", "1x9 0x50"), "NodeDown NodesDown"),
     "two of three pods are gone": Scenario(up("1x60", GONE, GONE), "NodesGone"),
-    "all pods are gone": Scenario(up(GONE, GONE, GONE), "AllNodesDown"),
-    "the only node is down": Scenario(up("1x9 0x50"), "NodeDown AllNodesDown"),
+    "all pods are gone": Scenario(up(GONE, GONE, GONE), "NotServing"),
+    "the only node is down": Scenario(up("1x9 0x50"), "NodeDown NotServing"),
     "scaled from five to three": Scenario(up("1x60", "1x60", "1x60", GONE, GONE)),
     "a rolling update": Scenario(up(GONE, "1x15 stale", "1x20 stale", "_x12 1x48", "_x17 1x43", "_x22 1x38")),
     "a pod cannot be scheduled": Scenario({WANTED: "3x60", READY: "3x9 2x50"}, "PodsMissing"),
@@ -62,7 +72,23 @@ SCENARIOS = {
     "not ready": Scenario({"cacheservice_node_ready": "0x60"}, "NotReady"),
     "a partition": Scenario(members(1, 2), "ClusterDisagrees"),
     "a link is cut": Scenario(
-        {"cacheservice_node_serving": "1x9 0x50", "cacheservice_node_ready": "1x60"}, "NodeExcluded"
+        up("1x60", "1x60") | of_nodes(SERVING, "1x9 0x50") | {NODE_READY: "1x60"}, "NodeExcluded"
+    ),
+    "the survivor of three refuses": Scenario(
+        up("1x60", "1x9 0x50", "1x9 0x50")
+        | of_nodes(SERVING, "1x9 0x50")
+        | {UNAVAILABLE: "0x9 1x50", NODE_READY: "1x60"},
+        "NodeDown NodesDown NotServing KeysUnavailable NodeExcluded",
+    ),
+    "a node refuses for one scrape": Scenario(
+        of_nodes(SERVING, "1x9 0 1x49") | {UNAVAILABLE: "0x9 1 0x49", NODE_READY: "1x60"}
+    ),
+    "all pods wait to start": Scenario(
+        up("1x60", "1x60")
+        | of_nodes(SERVING, "0x9 1x50", "0x9 1x50")
+        | of_nodes(NODE_READY, "0x9 1x50", "0x9 1x50")
+        | of_nodes(UNAVAILABLE, "1x9 0x50", "1x9 0x50"),
+        "NotServing",
     ),
     "a minority goes on": Scenario({"cacheservice_cluster_minority": "0x9 1x50"}, "NoMajority"),
     "all holders are away": Scenario({"cacheservice_keys_unavailable": "0x9 1x50"}, "KeysUnavailable"),
@@ -70,8 +96,8 @@ SCENARIOS = {
     "a strict namespace is full": Scenario(
         {"cacheservice_store_refusals_total": "0x9 1+1x50"}, "StrictNamespaceFull"
     ),
-    "a long restore": Scenario(
-        {"cacheservice_node_serving": "0x9 1x50", "cacheservice_node_ready": "0x9 1x50"}
+    "one node has a long restore": Scenario(
+        up("1x60", "1x60") | of_nodes(SERVING, "0x9 1x50") | {NODE_READY: "0x9 1x50", UNAVAILABLE: "1x9 0x50"}
     ),
     "overload": Scenario({"cacheservice_request_refused_total": "0+1x60"}, "RefusesRequests"),
     "too little CPU": Scenario(
@@ -181,12 +207,12 @@ def test_exactly_the_expected_alerts_fire(tmp_path: Path) -> None:
 
 
 def test_it_is_an_alert_if_no_node_was_ever_scraped(tmp_path: Path) -> None:
-    check_alerts(tmp_path, GROUPS, [], {"": "AllNodesDown"})
+    check_alerts(tmp_path, GROUPS, [], {"": "NotServing"})
 
 
 def test_the_alerts_of_a_release_watch_only_its_own_pods(tool: Tool, tmp_path: Path) -> None:
     """Three releases have the same name: one is broken, one is healthy, and one is never scraped."""
-    fired = {"shop": "NodeDown NodesDown PodsMissing", "blog": "", "wiki": "AllNodesDown"}
+    fired = {"shop": "NodeDown NodesDown PodsMissing", "blog": "", "wiki": "NotServing"}
     groups = []
     for namespace in fired:
         values = "metrics.podMonitor.enabled=true,metrics.prometheusRule.enabled=true"
@@ -207,10 +233,34 @@ def test_a_release_can_omit_add_and_label_alerts(tool: Tool) -> None:
     [made] = of_kind(charted(tool, "--set-json", f"metrics={json.dumps(metrics)}"), "PrometheusRule")
     *rules, last = made["spec"]["groups"][0]["rules"]
     assert ({rule["alert"] for rule in rules}, last) == (ALERTS - {"CacheserviceNodesGone"}, own)
-    assert rules[0]["labels"] == {"severity": "warning", "job": "cache", "namespace": "shop", "team": "a"}
+    assert rules[0]["labels"] == {"severity": "critical", "job": "cache", "namespace": "shop", "team": "a"}
 
 
-def test_each_alert_has_a_scenario_and_is_explained() -> None:
+def test_each_alert_has_a_scenario() -> None:
     assert {f"Cacheservice{alert}" for each in SCENARIOS.values() for alert in each.fired.split()} == ALERTS
-    document = (DEPLOY.parent / "docs/operations/monitoring.md").read_text()
-    assert set(re.findall(r"^\| `(Cacheservice\w+)`", document, re.MULTILINE)) == ALERTS
+
+
+def test_each_alert_links_to_the_entry_of_the_runbook_that_names_it() -> None:
+    entries = runbook_entries()
+    files = [yaml.safe_load(path.read_text()) for path in MONITORING.glob("*alerts.yaml")]
+    rules = [rule for file in files for group in file["groups"] for rule in group["rules"]]
+    for rule in rules:
+        page, _, anchor = rule["annotations"]["runbook_url"].partition("#")
+        assert page == RUNBOOK
+        assert f"`{rule['alert']}`" in entries[anchor]
+    named = {name for text in entries.values() for name in re.findall(r"`(Cacheservice\w+)`", text)}
+    assert named == {rule["alert"] for rule in rules} > ALERTS
+
+
+def test_a_release_links_to_its_own_copy_of_the_runbook(tool: Tool) -> None:
+    url = "https://docs.example.com/operations/runbook/"
+    values = {
+        "metrics": {"job": "cache", "prometheusRule": {"enabled": True, "runbookUrl": url}},
+        "follow": {"enabled": True, "mapping": "x", "urlSecret": {"name": "database"}},
+    }
+    flags = [flag for name, each in values.items() for flag in ("--set-json", f"{name}={json.dumps(each)}")]
+    [made] = of_kind(charted(tool, *flags), "PrometheusRule")
+    links = {rule["alert"]: rule["annotations"]["runbook_url"] for rule in made["spec"]["groups"][0]["rules"]}
+    assert links["CacheserviceNotServing"] == f"{url}#nothing-is-served"
+    assert links.keys() > ALERTS
+    assert all(link.startswith(f"{url}#") for link in links.values())

@@ -270,7 +270,7 @@ def test_the_notes_name_what_was_made(tool: Tool, tmp_path: Path) -> None:
     assert "connect to blue-cacheservice.shop:7700 with TLS, and expect the name cacheservice." in notes
     assert "The secret blue-cacheservice-client has a certificate" in notes
     assert "  - podSelector: {}" in notes
-    assert "exec blue-cacheservice-0 -- cacheservice members" in notes
+    assert "exec blue-cacheservice-0 -- cacheservice status" in notes
     assert "port-forward blue-cacheservice-0 7710" in notes
     assert "STARTS WITH ONE POD" in notes
     assert "scale statefulset/blue-cacheservice --replicas 3" in notes

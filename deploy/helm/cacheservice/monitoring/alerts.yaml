@@ -1,9 +1,22 @@
-# Alerts for Prometheus, explained in docs/operations/monitoring.md.
+# Alerts for Prometheus, explained in docs/operations/runbook.md. Replace that path in `runbook_url` by the address of your copy.
 # Each cluster needs a job of its own, with "cacheservice" in its name, that scrapes all nodes at least every 30 seconds.
 # The Helm chart replaces the selectors of `job` and `statefulset` by those of a release, so keep their spelling.
 groups:
   - name: cacheservice
     rules:
+      # A pod that no longer exists is no target: its series vanish instead of becoming 0.
+      - alert: CacheserviceNotServing
+        expr: >
+          (group by (job) (last_over_time(up{job=~".*cacheservice.*"}[1h]))
+          unless on (job) cacheservice_node_serving{job=~".*cacheservice.*"} == 1)
+          or absent_over_time(up{job=~".*cacheservice.*"}[1h])
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No node serves any key, or Prometheus finds no node
+          description: All reads go to the database. `cacheservice status` says why, and what to do.
+          runbook_url: docs/operations/runbook.md#nothing-is-served
+
       - alert: CacheserviceNodeDown
         expr: up{job=~".*cacheservice.*"} == 0
         for: 2m
@@ -11,6 +24,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: The other nodes serve its keys. While it is away, some entries have no second copy.
+          runbook_url: docs/operations/runbook.md#a-node-is-down
 
       - alert: CacheserviceNodesDown
         expr: count by (job) (up{job=~".*cacheservice.*"} == 0) > 1
@@ -19,18 +33,7 @@ groups:
         annotations:
           summary: "{{ $value }} nodes do not answer"
           description: Entries that were on these nodes alone are lost, and are loaded from the database again.
-
-      # A pod that no longer exists is no target: its `up` series vanishes instead of becoming 0.
-      - alert: CacheserviceAllNodesDown
-        expr: >
-          (group by (job) (last_over_time(up{job=~".*cacheservice.*"}[1h]))
-          unless on (job) up{job=~".*cacheservice.*"} == 1)
-          or absent_over_time(up{job=~".*cacheservice.*"}[1h])
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: No node answers, or Prometheus finds none
-          description: All reads go to the database, and no other alert of this group can be trusted.
+          runbook_url: docs/operations/runbook.md#a-node-is-down
 
       - alert: CacheserviceNodesGone
         expr: >
@@ -41,6 +44,7 @@ groups:
         annotations:
           summary: "More than half of the nodes of the last hour are gone; {{ $value }} left"
           description: Unless you have scaled down, their pods cannot be created or scheduled. See `kubectl get pods`.
+          runbook_url: docs/operations/runbook.md#a-node-is-down
 
       # Needs kube-state-metrics: only Kubernetes knows how many pods there should be.
       - alert: CacheservicePodsMissing
@@ -53,14 +57,16 @@ groups:
         annotations:
           summary: "{{ $labels.namespace }}/{{ $labels.statefulset }} lacks {{ $value }} ready pods"
           description: The other pods hold their entries, as far as they have room. See `kubectl describe pods`.
+          runbook_url: docs/operations/runbook.md#a-node-is-down
 
       - alert: CacheserviceTooFewMembers
         expr: cacheservice_cluster_members_missing{job=~".*cacheservice.*"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes: its ring lacks {{ $value }} nodes for min_members"
-          description: Nodes are down, or this one is cut off from them. Compare `cacheservice members`.
+          summary: "{{ $labels.instance }} serves nothing: its ring lacks {{ $value }} nodes for min_members"
+          description: Nodes are down, or this one is cut off from them. Run `cacheservice status`.
+          runbook_url: docs/operations/runbook.md#fewer-nodes-than-min_members
 
       - alert: CacheserviceRestartsOften
         expr: resets(process_uptime_seconds{job=~".*cacheservice.*"}[30m]) > 2
@@ -68,6 +74,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has restarted {{ $value }} times in half an hour"
           description: It may never run long enough to write a snapshot. See the log of the previous process.
+          runbook_url: docs/operations/runbook.md#a-node-restarts-often
 
       - alert: CacheserviceNotReady
         expr: cacheservice_node_ready{job=~".*cacheservice.*"} == 0
@@ -75,7 +82,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has not been ready for 15 minutes"
-          description: Rolling updates wait for it. The node's log says what it is waiting for.
+          description: Rolling updates wait for it. `cacheservice status` and the node's log say what it is waiting for.
+          runbook_url: docs/operations/runbook.md#a-node-does-not-become-ready
 
       - alert: CacheserviceClusterDisagrees
         expr: >
@@ -85,7 +93,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The nodes do not see the same members
-          description: The network between them is interrupted. Compare `cacheservice members`.
+          description: The network between them is interrupted. Run `cacheservice status`.
+          runbook_url: docs/operations/runbook.md#the-network-is-partitioned
 
       - alert: CacheserviceNodeExcluded
         expr: cacheservice_node_serving{job=~".*cacheservice.*"} == 0 and cacheservice_node_ready == 1
@@ -93,7 +102,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} runs, but serves no keys"
-          description: Its disk fails or is slow, or its link to another node is cut. Compare `cacheservice members`.
+          description: It is slow, its disk fails, or it is cut off from other nodes. Run `cacheservice status`.
+          runbook_url: docs/operations/runbook.md#a-node-is-excluded
 
       - alert: CacheserviceNoMajority
         expr: cacheservice_cluster_minority{job=~".*cacheservice.*"} == 1
@@ -101,15 +111,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} serves without a majority of the cluster"
-          description: Half of the nodes or more are away. If they run behind a partition, keys have two values.
+          description: Half of the nodes or more are away, so values may be outdated. Bring them back, or replace them.
+          runbook_url: docs/operations/runbook.md#a-minority-serves
 
+      # A starting node refuses all keys, but gets no clients.
       - alert: CacheserviceKeysUnavailable
-        expr: max by (job, cacheservice_guarantee) (cacheservice_keys_unavailable{job=~".*cacheservice.*"}) == 1
+        expr: >
+          max by (job, cacheservice_guarantee) (cacheservice_keys_unavailable{job=~".*cacheservice.*"}
+          unless on (job, instance) cacheservice_node_ready == 0) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "Some {{ $labels.cacheservice_guarantee }} keys are refused"
-          description: Keys wait for missing nodes. Start these, or give their data up with `cacheservice forget`.
+          description: Most often they wait for missing nodes. `cacheservice status` says why, and what to do.
+          runbook_url: docs/operations/runbook.md#keys-wait-for-missing-nodes
 
       - alert: CacheserviceTermsChangeOften
         expr: max by (job) (increase(cacheservice_cluster_terms_total{job=~".*cacheservice.*"}[5m])) > 15
@@ -118,6 +133,7 @@ groups:
         annotations:
           summary: "The configuration has kept changing for half an hour"
           description: Unless an update is rolling out, a node stalls or loses packets, and is excluded repeatedly.
+          runbook_url: docs/operations/runbook.md#the-nodes-keep-changing-terms
 
       - alert: CacheserviceStrictNamespaceFull
         expr: rate(cacheservice_store_refusals_total{job=~".*cacheservice.*"}[5m]) > 0
@@ -126,6 +142,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses writes to {{ $labels.cacheservice_store_part }}"
           description: Strict entries are never evicted. Delete some, or give the namespace more memory.
+          runbook_url: docs/operations/runbook.md#a-strict-namespace-is-full
 
       - alert: CacheserviceRefusesRequests
         expr: rate(cacheservice_request_refused_total{job=~".*cacheservice.*"}[5m]) > 0
@@ -134,6 +151,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $value | humanize }} requests a second"
           description: More than max_in_flight are in progress. The node is overloaded, or waits for others.
+          runbook_url: docs/operations/runbook.md#a-node-is-overloaded
 
       - alert: CacheserviceEventLoopLate
         expr: >
@@ -145,6 +163,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} answers late"
           description: The process does not get enough CPU time. Remove CPU limits, or add nodes.
+          runbook_url: docs/operations/runbook.md#a-node-is-overloaded
 
       - alert: CacheserviceReplicationFails
         expr: rate(cacheservice_replication_failures_total{job=~".*cacheservice.*"}[5m]) > 1
@@ -153,6 +172,7 @@ groups:
         annotations:
           summary: "Replicas of {{ $labels.instance }} miss {{ $value | humanize }} writes a second"
           description: They get them later, but until then these entries have one copy.
+          runbook_url: docs/operations/runbook.md#a-node-is-excluded
 
       - alert: CacheserviceLoadsFail
         expr: rate(cacheservice_load_failed_total{job=~".*cacheservice.*"}[5m]) > 1
@@ -161,6 +181,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} loads a second fail"
           description: The database behind the cache fails or is slow. Callers get stale values where that is allowed.
+          runbook_url: docs/operations/runbook.md#loads-fail
 
       - alert: CacheserviceJournalFails
         expr: cacheservice_journal_failing{job=~".*cacheservice.*"} == 1
@@ -169,6 +190,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its journal"
           description: Its disk is full or fails, so it refuses writes that have to be there. Its log says why.
+          runbook_url: docs/operations/runbook.md#a-disk-fails-or-is-full
 
       # `increase` misses what a process counted before its first scrape; the second condition has that.
       - alert: CacheserviceJournalLosesChanges
@@ -180,6 +202,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} could not put changes into its journal"
           description: Until its next snapshot they are in memory only. Its disk fails at times, or is too small.
+          runbook_url: docs/operations/runbook.md#a-disk-fails-or-is-full
 
       - alert: CacheserviceSnapshotsFail
         expr: >
@@ -190,6 +213,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} could not write a snapshot"
           description: Its disk is full or fails. The previous snapshot stays. Its log says why.
+          runbook_url: docs/operations/runbook.md#snapshots-fail-or-are-old
 
       # The age of the latest snapshot, or of the process if there is none. The ranges bridge the gaps of restarts,
       # which would otherwise reset `for`.
@@ -203,6 +227,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has written no snapshot for {{ $value | humanizeDuration }}"
           description: After the loss of all nodes, its entries would be that old, or missing.
+          runbook_url: docs/operations/runbook.md#snapshots-fail-or-are-old
 
       - alert: CacheserviceRegionFails
         expr: max by (job, cacheservice_region_peer) (cacheservice_region_state{job=~".*cacheservice.*", cacheservice_region_state="failing"}) > 0
@@ -211,6 +236,7 @@ groups:
         annotations:
           summary: "Calls to region {{ $labels.cacheservice_region_peer }} fail"
           description: That region may serve values that were replaced here. `cacheservice stats` shows the error.
+          runbook_url: docs/operations/runbook.md#a-region-fails-or-lags
 
       - alert: CacheserviceRegionLags
         expr: max by (job, cacheservice_region_peer) (cacheservice_region_lag_seconds{job=~".*cacheservice.*"}) > 10
@@ -219,6 +245,7 @@ groups:
         annotations:
           summary: "Region {{ $labels.cacheservice_region_peer }} is more than 10 seconds behind"
           description: The link or that region is too slow for the rate of writes.
+          runbook_url: docs/operations/runbook.md#a-region-fails-or-lags
 
       - alert: CacheserviceRegionResyncs
         expr: max by (job, cacheservice_region_peer) (cacheservice_region_state{job=~".*cacheservice.*", cacheservice_region_state="resyncing"}) > 0
@@ -227,6 +254,7 @@ groups:
         annotations:
           summary: "Resynchronization with region {{ $labels.cacheservice_region_peer }} does not end"
           description: The queue may overflow again and again. Raise region_queue_bytes.
+          runbook_url: docs/operations/runbook.md#a-region-fails-or-lags
 
       - alert: CacheserviceRegionSettingsDiffer
         expr: max by (job, cacheservice_region_peer) (increase(cacheservice_region_mismatched_total{job=~".*cacheservice.*"}[10m])) > 0
@@ -235,6 +263,7 @@ groups:
         annotations:
           summary: "A namespace has another mode in region {{ $labels.cacheservice_region_peer }}"
           description: Give each namespace the same setting `regions` everywhere.
+          runbook_url: docs/operations/runbook.md#a-region-fails-or-lags
 
       - alert: CacheserviceReloadFails
         expr: cacheservice_reload_failing{job=~".*cacheservice.*"} == 1
@@ -243,6 +272,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot load its changed {{ $labels.cacheservice_file }} files"
           description: It uses the previous ones, so revoked callers still get in. It may not start again. Its log says why.
+          runbook_url: docs/operations/runbook.md#certificates-expire-or-cannot-be-loaded
 
       - alert: CacheserviceCertificateExpiresSoon
         expr: cacheservice_certificate_expiry_time_seconds{job=~".*cacheservice.*"} - time() < 14 * 86400
@@ -251,6 +281,7 @@ groups:
         annotations:
           summary: "{{ $labels.cacheservice_file }} of {{ $labels.instance }} expires within 14 days"
           description: Renew it. Nodes load new files without a restart.
+          runbook_url: docs/operations/runbook.md#certificates-expire-or-cannot-be-loaded
 
       - alert: CacheserviceCertificateExpires
         expr: cacheservice_certificate_expiry_time_seconds{job=~".*cacheservice.*"} - time() < 86400
@@ -258,6 +289,7 @@ groups:
         annotations:
           summary: "{{ $labels.cacheservice_file }} of {{ $labels.instance }} expires within a day, or has expired"
           description: From then on new connections fail, also between nodes.
+          runbook_url: docs/operations/runbook.md#certificates-expire-or-cannot-be-loaded
 
       - alert: CacheserviceLogsErrors
         expr: >
@@ -268,6 +300,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has logged errors"
           description: For instance a damaged file at its start, or a background task that has failed. Read its log.
+          runbook_url: docs/operations/runbook.md#the-log-has-errors
 
       - alert: CacheserviceClockWrong
         expr: increase(cacheservice_clock_jumps_total{job=~".*cacheservice.*"}[15m]) > 0
@@ -275,6 +308,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} got versions from the future"
           description: The clock of some node or client is more than a minute wrong.
+          runbook_url: docs/operations/runbook.md#a-clock-is-wrong
 
       - alert: CacheserviceReplicasMissing
         expr: max by (job) (cacheservice_replicas_missing{job=~".*cacheservice.*"}) > 0
@@ -282,4 +316,5 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Each entry has {{ $value }} copies fewer than replication_factor"
-          description: Nodes are down or share a failure domain. `cacheservice members` says which.
+          description: Nodes are down or share a failure domain. `cacheservice status` says which.
+          runbook_url: docs/operations/runbook.md#entries-have-too-few-copies

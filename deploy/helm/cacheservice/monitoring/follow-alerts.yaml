@@ -1,4 +1,4 @@
-# Alerts for `cacheservice follow`; see docs/guides/postgres.md. Scrape the followers of one database as one job.
+# Alerts for `cacheservice follow`; see docs/operations/runbook.md. Scrape the followers of one database as one job.
 groups:
   - name: cacheservice-follow
     rules:
@@ -11,6 +11,7 @@ groups:
         annotations:
           summary: No follower is within 10 seconds of PostgreSQL
           description: The cache serves rows that have changed. Read the followers' logs.
+          runbook_url: docs/operations/runbook.md#changes-in-postgresql-are-not-followed
 
       - alert: CacheserviceFollowIncomplete
         expr: max by (job) (cacheservice_follow_problems{job="follow"}) > 0
@@ -19,6 +20,7 @@ groups:
         annotations:
           summary: A mapped table can no longer be followed
           description: Its definition or the publication has changed. The followers' logs say what to do.
+          runbook_url: docs/operations/runbook.md#changes-in-postgresql-are-not-followed
 
       - alert: CacheserviceFollowFlushesOften
         expr: max by (job, reason) (changes(cacheservice_follow_flushes_total{job="follow"}[30m])) > 5
@@ -26,3 +28,4 @@ groups:
         annotations:
           summary: "All entries of a table are invalidated again and again ({{ $labels.reason }})"
           description: Each time, they are loaded from the database again.
+          runbook_url: docs/operations/runbook.md#changes-in-postgresql-are-not-followed

@@ -13,6 +13,9 @@
 {{- $unknown := $chosen.disabled | default list }}
 {{- range $rule := $group.rules }}
   {{- $_ := .expr | replace `job=~".*cacheservice.*"` $jobSelector | replace `statefulset=~".*cacheservice.*"` $setSelector | set $rule "expr" }}
+  {{- with $chosen.runbookUrl }}
+    {{- $_ = replace "docs/operations/runbook.md" . $rule.annotations.runbook_url | set $rule.annotations "runbook_url" }}
+  {{- end }}
   {{- /* Alertmanager routes by these labels, and aggregations drop them. */}}
   {{- $_ = mergeOverwrite .labels (dict "job" $job "namespace" $.Release.Namespace) ($chosen.additionalRuleLabels | default dict) }}
   {{- if has .alert $unknown }}

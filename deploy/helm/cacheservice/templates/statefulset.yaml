@@ -87,7 +87,7 @@ spec:
               value: {{ .Values.clusterId | default "$(POD_NAMESPACE).$(HEADLESS_SERVICE)" | quote }}
             - name: CACHESERVICE_SEEDS
               value: $(HEADLESS_SERVICE):7700
-            # The ordinal and the seeds show a pod whether other pods exist. If so, it does not serve alone.
+            # With an ordinal, a starting pod also looks for pod 0, which DNS omits while it is Pending.
             - name: CACHESERVICE_ORDINAL
               valueFrom:
                 fieldRef:
