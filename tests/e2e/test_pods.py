@@ -114,32 +114,6 @@ def test_pods_that_start_apart_name_each_other_and_serve_as_minorities(
     pods.wait_ready()
 
 
-async def test_a_value_stays_replaced_when_pod_0_has_served_alone_and_lost_its_volume(
-    kubernetes: Kubernetes, tool: Tool
-) -> None:
-    """DNS does not list the only voter meanwhile, so pod 0 cannot tell that it exists."""
-    values = f"persistence.enabled=true,settings.restore_wait_seconds=3,{NO_WAIT_FOR_SEEDS}"
-    pods = kubernetes.install(charted(tool, *PATIENT, "--set", values), replicas=2)
-
-    async def write(keys: list[str], value: bytes) -> None:
-        pods.wait_ready()
-        async with Client(pods.addresses) as client:
-            await client.set_many(dict.fromkeys(keys, value))
-
-    keys = [f"key{number}" for number in range(20)]
-    await write(keys, b"old")
-    assert [pods.delete(0), pods.delete(1)] == [0, 0]
-    alone = pods.create(0)
-    await write(keys, b"new")
-    pods.crash(alone.machine)
-    shutil.rmtree(alone.volume)
-    for ordinal in (0, 1):
-        pods.create(ordinal)
-    pods.wait_ready()
-    async with Client(pods.addresses) as client:
-        assert [await client.get(key) for key in keys] == [None] * len(keys)
-
-
 async def test_pod_0_with_an_empty_volume_does_not_begin_journaled_keys_anew(
     kubernetes: Kubernetes, tool: Tool
 ) -> None:

@@ -60,6 +60,7 @@ LEFT_OUT = {
     "node/cluster/availability.py",
     "node/cluster/configuration.py",
     "node/cluster/joining.py",
+    "node/cluster/quorums.py",
     "node/cluster/succession.py",
     "node/shard/speculation.py",
     "resp/glob.py",

@@ -448,9 +448,12 @@ class Agreement:
         """Returns once the cluster has had a majority. The check may be slow, so no proposal waits for it."""
         ownership = self._ownership
         while not (ownership.joined and ownership.configuration.volatile.majority_term):
+            term = ownership.term
             if ownership.joined:
                 await self._check_seeds(ownership.configuration.members)
-            await asyncio.sleep(QUORUM_RETRY_TICKS * HEARTBEAT_MS / 1_000)
+                self.reconsider()
+            if term == ownership.term:
+                await self.changed(QUORUM_RETRY_TICKS * HEARTBEAT_MS)
 
     async def _check_seeds(self, node_ids: Collection[str]) -> None:
         own = self._status(-1)
@@ -574,6 +577,7 @@ class Agreement:
         return (
             current.term != self._vote.promised
             or current.term == self._ended_term
+            or (self._has_met_seeds and not current.volatile.majority_term)
             or (progress.has_unsent and not current.has_unsent)
             or place != self._place_in(current.target)
             or not current.members.isdisjoint(self.unreachable)

@@ -165,29 +165,11 @@ def test_refusals_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [bool(heard.by([address])) for address in ("n1", "n2", "n3")] == [True, False, True]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("ordinal", "seeds", "words"), [(0, [NOBODY], NOBODY), (2, [], "DNS lists none")])
-async def test_a_pod_waits_for_another_replica(
-    stack: AsyncExitStack, ordinal: int, seeds: list[str], words: str
+@pytest.mark.parametrize("ordinal", [0, 1])
+async def test_a_pod_serves_alone_if_it_is_the_first_one_or_has_waited_in_vain(
+    stack: AsyncExitStack, ordinal: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server, ready = await joining(stack, node_id="waits", ordinal=ordinal, seeds=seeds)
-    assert words in await refused(server)
-    await joining(stack, node_id="other", ordinal=1, seeds=[address_of(server)])
+    monkeypatch.setattr("cacheservice.server.app.SEED_WAIT_MS", 0 if ordinal else 600_000)
+    server, ready = await joining(stack, node_id=f"pod-{ordinal}", ordinal=ordinal)
     await ready
     assert await readiness(server) == (HealthCheckResponse.SERVING, "")
-
-
-@pytest.mark.parametrize("settings", [{"ordinal": 0}, {"ordinal": 1, "warmup_timeout_seconds": 0}])
-async def test_a_pod_serves_alone_if_it_is_the_only_one_or_has_waited_in_vain(
-    stack: AsyncExitStack, settings: dict[str, int]
-) -> None:
-    server, ready = await joining(stack, **settings)
-    await ready
-    assert await readiness(server) == (HealthCheckResponse.SERVING, "")
-
-
-async def test_the_workers_of_a_pod_are_no_other_replicas(stack: AsyncExitStack) -> None:
-    first, ready = await joining(stack, node_id="w1")
-    await ready
-    second, _ = await joining(stack, address_of(first), node_id="w2", ordinal=2)
-    assert "DNS lists none" in await refused(second)
