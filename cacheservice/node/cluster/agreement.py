@@ -368,6 +368,8 @@ class Agreement:
         self._notify()
         self._needs_review.clear()
         self.reconsider()
+        if before.may_be_split and not configuration.may_be_split:
+            self._needs_review.set()  # Strict namespaces may begin now.
 
     def _renew_lease(self, confirmed_at: int) -> None:
         ownership = self._ownership
