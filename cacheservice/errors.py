@@ -52,6 +52,8 @@ REFUSED = "refused"
 """The attempt has made no fence that covers strict or journaled keys."""
 APPLIED = "applied"
 """All members have executed the attempt, and they have a quorum."""
+RETRY_KEY = "retry"
+"""The metadata key of an OutcomeUnknown whose outcome a retry with the same request id may still learn."""
 
 _SHOWN_CHARACTERS = 64
 

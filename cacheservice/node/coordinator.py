@@ -72,6 +72,7 @@ class Coordinator:
         self._forwarder = forwarder
         self.tasks: set[asyncio.Task[Any]] = set()
         """The tasks in flight. The event loop itself holds only weak references to them."""
+        primary.reroute = self._reroute
 
     def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]:
         """Routes a client's operations, then reads the values that their results refer to (`ValueJoin`)."""
@@ -163,7 +164,7 @@ class Coordinator:
         """
         self._ownership.has_clients = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
-        writes = self._primary.set_many(rows, timeout_ms, request_ids, term)
+        writes = self._primary.set_many(rows, timeout_ms, request_ids, term, MAX_HOPS)
         if writes is None:
             return self.spawn(self._forwarder.set_many(rows, timeout_ms, request_ids, term))
         return writes
@@ -174,6 +175,9 @@ class Coordinator:
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
         return Deferred(task)
+
+    def _reroute(self, budget: RequestBudget, operations: list[Operation]) -> asyncio.Future[list[Result]]:
+        return self.spawn(self._forwarder.execute_within(budget, operations)).future
 
     def _forward(
         self, operation: Operation, node_id: str, budget: RequestBudget, timeout_ms: int
@@ -201,13 +205,15 @@ class Coordinator:
             return
         result: Result | None
         try:
-            result = result_from_peer(sent.result()[0])
+            result = result_from_peer(attempt.budget, attempt.operation, sent.result()[0], attempt.sent_at)
             self._router.record_attempt(1)
         except PeerUnreachable as failure:
             failure.__traceback__ = None  # A reference cycle through `sent` would keep the value in memory.
             self._router.record_attempt(1, attempt.timeout_ms, failure)
             attempt.budget.record_unanswered(failure, attempt.sent_at + attempt.timeout_ms)
-            result = self._router.result_after_failure(attempt.operation, failure, attempt.sent_at)
+            result = self._router.result_after_failure(
+                attempt.budget, attempt.operation, failure, attempt.sent_at
+            )
         except Exception:
             _copy_outcome(attempt.results, sent)
             return

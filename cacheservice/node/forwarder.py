@@ -40,8 +40,8 @@ from cacheservice.node.operations import (
     keys_of,
 )
 from cacheservice.node.primary import Primary
-from cacheservice.node.routing import MAX_HOPS, Router, result_from_peer, set_retry_windows
-from cacheservice.node.shard.columns import Reads, Row, Writes
+from cacheservice.node.routing import MAX_HOPS, Router, date_retry, result_from_peer, set_retry_windows
+from cacheservice.node.shard.columns import Reads, Row, Writes, as_sets
 from cacheservice.node.shard.response_size import (
     ROW_BYTES,
     end_of_part,
@@ -134,6 +134,7 @@ class Forwarder:
         pauses = iter(RETRY_MS)
         # Part of the time is kept for the response, so that the caller learns that nothing was executed.
         gives_up_at = budget.deadline - (budget.deadline - self._clock.now_ms()) // 10
+        patient_until = (self._clock.now_ms() + budget.deadline) // 2
         while pending:
             term = self._ownership.term
             by_node: dict[str | None, list[int]] = {}
@@ -161,8 +162,9 @@ class Forwarder:
             if pause > 0 and term == self._ownership.term:
                 with WaitingFor(OWNERS):
                     await self._agreement.changed(pause)
+            is_patient = self._clock.now_ms() < patient_until
             is_hopeless = pause == RETRY_MS[-1] and all(
-                self._is_hopeless(operations[row].key) for row in pending
+                self._router.is_hopeless(operations[row].key, is_patient) for row in pending
             )
             if pause <= 0 or is_hopeless:
                 for row in pending:
@@ -170,20 +172,6 @@ class Forwarder:
                 break
             unreachable = NOWHERE
         return [result for result in results if result is not None]
-
-    def _is_hopeless(self, key: str) -> bool:
-        """Whether to fail a request for the key now, since this node is unlikely to find a primary soon.
-
-        The caller can then try another node. A stalled owner may return, and is worth waiting for.
-        """
-        ownership, agreement = self._ownership, self._agreement
-        if not agreement.has_quorum:
-            return True
-        if ownership.holders(key).primary or not ownership.term:
-            return False
-        return (
-            ownership.is_minority or ownership.configuration.is_whole or any(agreement.unreachable.values())
-        )
 
     def _unavailable(self, key: str) -> Result:
         if self._ownership.is_serving():
@@ -241,7 +229,7 @@ class Forwarder:
         results = await resolve(outcome)
         for operation, result in zip(operations, results, strict=True):
             if isinstance(result, GetResult):
-                result.from_replica = not self._ownership.is_first_owner(operation.key)
+                result.from_replica |= not self._ownership.is_first_owner(operation.key)
         return results
 
     async def _forward(
@@ -272,9 +260,13 @@ class Forwarder:
         except PeerUnreachable as failure:
             budget.record_unanswered(failure, sent_at + timeout_ms)
             return [
-                self._router.result_after_failure(operation, failure, sent_at) for operation in operations
+                self._router.result_after_failure(budget, operation, failure, sent_at)
+                for operation in operations
             ]
-        return [None if isinstance(result, WrongOwner) else result_from_peer(result) for result in results]
+        return [
+            None if isinstance(result, WrongOwner) else result_from_peer(budget, operation, result, sent_at)
+            for operation, result in zip(operations, results, strict=True)
+        ]
 
     async def _call(self, count: int, timeout_ms: int, request: Callable[..., Awaitable[T]]) -> T:
         """Sends a request with `count` operations, and records the outcome. Raises PeerUnreachable."""
@@ -350,7 +342,8 @@ class Forwarder:
                 return positions
             subset = [rows[position] for position in positions]
             if primary == self._node_id:
-                part = await resolve(self._primary.set_many(subset, timeout_ms))
+                ids = [request_ids[position] for position in positions] if request_ids else []
+                part = await resolve(self._primary.set_many(subset, timeout_ms, ids, budget.term, MAX_HOPS))
             else:
                 write = partial(self._transport.write, primary, subset, term=budget.term)
                 sent_bytes = sum([len(row[1]) for row in subset])
@@ -360,15 +353,19 @@ class Forwarder:
                 )
             if part is None:
                 return positions
+            # As in `result_from_peer`. This node's own errors are final; see takeover.py.
+            errors = part.errors if primary != self._node_id else {}
+            again = [at for at, error in errors.items() if isinstance(error, NotReady)]
+            for at in again:
+                del errors[at]
             writes.put(positions, part)
-            return []
+            return [positions[at] for at in again]
 
         if remaining := await self._scatter([row[0] for row in rows], write_to):
-            operations = [Set(*rows[position]) for position in remaining]
-            if request_ids:
-                for position, operation in zip(remaining, operations, strict=True):
-                    operation.request_id = request_ids[position]
-                    operation.first_sent_at = began if position in unanswered else None
+            operations = as_sets(rows, request_ids, remaining)
+            for position, operation in zip(remaining, operations, strict=True):
+                if position in unanswered:
+                    date_retry(budget, operation, began)
             writes.put(remaining, Writes.of(await self.execute_within(budget, operations)))
         return writes
 

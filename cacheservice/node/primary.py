@@ -6,11 +6,12 @@ Every write of a key by a client ends in `Primary.commit`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
+    RETRY_KEY,
     AnswerTooLarge,
     CacheServiceError,
     DeadlineExceeded,
@@ -26,6 +27,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.operations import (
+    TO_LOAD,
     Change,
     CollectionRead,
     CollectionWritten,
@@ -48,14 +50,16 @@ from cacheservice.node.operations import (
     keys_of,
 )
 from cacheservice.node.outbox.recorder import Recorder
-from cacheservice.node.replication.replicator import Acks, Replicator
+from cacheservice.node.replication.replicator import Replicator
+from cacheservice.node.routing import MAX_HOPS, date_retry
 from cacheservice.node.shard import transactions
-from cacheservice.node.shard.columns import Errors, Reads, Row, Writes
+from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, as_sets
 from cacheservice.node.shard.completions import is_definite_failure
 from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.response_size import (
     ROW_BYTES,
+    fit_results,
     is_pop,
     overflowing_positions,
     response_limit,
@@ -65,6 +69,7 @@ from cacheservice.node.shard.response_size import (
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.speculation import run_slice
 from cacheservice.node.shard.time_share import TimeShare
+from cacheservice.node.takeover import Acks, Reroute, Takeover
 
 SHORT_MS = 4  # Not Final, which mypyc would inline: tests replace it.
 """Time after which a transaction is abandoned, to be run in slices."""
@@ -93,6 +98,8 @@ class Primary:
         self._forked = replicator.forked
         self.recorder: Recorder | None = None
         """None unless there are other regions."""
+        self.reroute: Reroute | None = None
+        """Set by `Coordinator`; see takeover.py."""
         self.time_share = TimeShare()
         self.queued: dict[str, int] = {}
         """By key, the number of transactions that wait for its group. New ones must not overtake them."""
@@ -124,7 +131,8 @@ class Primary:
         positions: list[int] = []
         unchanged: set[int] = set()
         refusal = self._ownership.refusal()
-        if self._clock.now_ms() >= budget.deadline:
+        began = self._clock.now_ms()
+        if began >= budget.deadline:
             refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
         omitted: set[int] = set()
         sizes = self._shard.sizes(operations) if len(operations) > 1 else [0]
@@ -186,10 +194,23 @@ class Primary:
             results.append(result)
         if not changes:
             return results
-        acks = self.commit(budget, changes)
-        return then(acks, partial(self._complete, operations, results, positions, unchanged))
+        takeover = self._takeover(
+            budget, partial(self._to_repeat, budget, operations, results, positions, unchanged, began)
+        )
+        acks = self.commit(budget, changes, takeover)
+        return then(acks, partial(self._complete, operations, results, positions, unchanged, takeover))
 
-    def commit(self, budget: RequestBudget, changes: Sequence[Change]) -> MaybeDeferred[Acks]:
+    def _takeover(
+        self, budget: RequestBudget, select: Callable[[list[int]], dict[int, Operation]]
+    ) -> Takeover | None:
+        """A forwarded request gets none: it fails, and the node that the client called routes it again."""
+        if self.reroute is None or budget.hops_left < MAX_HOPS or not self._ownership.needs_replication:
+            return None
+        return Takeover(self.reroute, budget, select)
+
+    def commit(
+        self, budget: RequestBudget, changes: Sequence[Change], takeover: Takeover | None = None
+    ) -> MaybeDeferred[Acks]:
         """Replicates changes that were just applied, and waits until the journaled ones are durable.
 
         Both waits overlap, and end before the budget's deadline.
@@ -198,7 +219,7 @@ class Primary:
         alone: Acks = [1] * len(changes)
         acks: MaybeDeferred[Acks] = alone
         if self._ownership.needs_replication:
-            replicated = self._replicator.replicate(changes, timeout_ms)
+            replicated = self._replicator.replicate(changes, timeout_ms, takeover)
             acks = Deferred(replicated)
             if self.recorder is not None:
                 replicated.add_done_callback(partial(self.recorder.on_replicated, changes))
@@ -238,15 +259,23 @@ class Primary:
         if not self._ownership.needs_replication:
             return reads
         changes = [self._shard.confirmation(keys[row]) for row in reads.leases]
-        acks = self.commit(RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0), changes)
-        return then(acks, partial(self._complete_leases, keys, reads))
+        budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, MAX_HOPS)
+        takeover = self._takeover(budget, partial(_leases_to_repeat, keys, reads))
+        acks = self.commit(budget, changes, takeover)
+        return then(acks, partial(self._complete_leases, keys, reads, takeover))
 
-    def _complete_leases(self, keys: list[str], reads: Reads, acks: Acks) -> Reads:
+    def _complete_leases(self, keys: list[str], reads: Reads, takeover: Takeover | None, acks: Acks) -> Reads:
         for row, ack in zip(list(reads.leases), acks, strict=True):
             if not isinstance(ack, int):
                 self._shard.leases.release(keys[row], reads.leases.pop(row).token, "", 0)
                 if reads.outcomes[row] == GetOutcome.MISS:
                     reads.outcomes[row], reads.errors[row] = 0, ack
+        if takeover is not None and (again := takeover.results):
+            for row in again:
+                del reads.errors[row]
+            reads.put(list(again), Reads.of(list(again.values()), values_only=reads.versions is None))
+            saved = self._shard.compression.max_bytes_saved * len(reads.compressed or ())
+            reads.fit(self._shard.max_response_bytes - saved)
         return reads
 
     def _withdraw_lease(self, key: str, read: GetResult, error: CacheServiceError) -> Result:
@@ -254,15 +283,24 @@ class Primary:
         if read.lease is not None:
             self._shard.leases.release(key, read.lease.token, "", 0)
             read.lease = None
-        return error if read.outcome is GetOutcome.MISS or self._ownership.is_strict(key) else read
+        return read if self._stands_unconfirmed(key, read) else error
+
+    def _stands_unconfirmed(self, key: str, result: Result) -> bool:
+        is_found = isinstance(result, GetResult) and result.outcome is not GetOutcome.MISS
+        return is_found and not self._ownership.is_strict(key)
 
     def set_many(
-        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int] = (), term: int = 0
+        self,
+        rows: Sequence[Row],
+        timeout_ms: int,
+        request_ids: Sequence[int] = (),
+        term: int = 0,
+        hops_left: int = 0,
     ) -> MaybeDeferred[Writes] | None:
         """Applies and commits unconditional writes, as columns.
 
         Returns None, and writes nothing, unless this node is the primary of all keys and accepts the writes.
-        `RequestBudget` describes `term`.
+        `RequestBudget` describes `term` and `hops_left`.
         """
         keys = [row[0] for row in rows]
         journal = self._shard.journal
@@ -284,8 +322,10 @@ class Primary:
                 change.mark_replacing()
         if not changes:
             return Writes(versions, [1 if version else 0 for version in versions], errors)
-        budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, 0)
-        return then(self.commit(budget, changes), partial(_complete_writes, versions, errors))
+        budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, hops_left, term)
+        takeover = self._takeover(budget, partial(_rows_to_repeat, rows, request_ids, versions))
+        acks = self.commit(budget, changes, takeover)
+        return then(acks, partial(_complete_writes, versions, errors, takeover))
 
     def _needs_confirmation(self, operation: Operation, result: Result) -> bool:
         if self._ownership.is_strict(operation.key):
@@ -307,12 +347,35 @@ class Primary:
             shard.confirm_error(operation, key, result) for key in keys if self._ownership.is_primary(key)
         ]
 
+    def _to_repeat(
+        self,
+        budget: RequestBudget,
+        operations: Sequence[Operation],
+        results: list[Result],
+        positions: list[int],
+        unchanged: set[int],
+        began: int,
+        unconfirmed: list[int],
+    ) -> dict[int, Operation]:
+        """Selects the operations for a `Takeover`: those that cannot take effect twice."""
+        again: dict[int, Operation] = {}
+        for row in unconfirmed:
+            position = positions[row]
+            operation = operations[position]
+            if self._stands_unconfirmed(operation.key, results[position]):
+                continue
+            is_harmless = position in unchanged or self._shard.is_repeatable(operation)
+            if is_harmless or date_retry(budget, operation, began):
+                again[position] = operation
+        return again
+
     def _complete(
         self,
         operations: Sequence[Operation],
         results: list[Result],
         positions: list[int],
         unchanged: set[int],
+        takeover: Takeover | None,
         acks: Acks,
     ) -> list[Result]:
         """Updates the results at `positions` with the outcome of their commit."""
@@ -325,8 +388,12 @@ class Primary:
             elif position in unchanged or self._shard.is_repeatable(operation):
                 results[position] = ack
             else:
-                results[position] = OutcomeUnknown(f"{ack.message}; the operation may have been executed")
-        return results
+                results[position] = _outcome_unknown(ack)
+        if takeover is None or not takeover.results:
+            return results
+        for position, result in takeover.results.items():
+            results[position] = result
+        return fit_results(operations, results, self._shard.max_response_bytes)
 
     def _apply_one(self, operation: Operation) -> tuple[Result, Change | None]:
         shard, key = self._shard, operation.key
@@ -416,7 +483,28 @@ def _with_disk_errors(journal: Journal, keys: Sequence[str], acks: Acks, failure
     return acks
 
 
-def _complete_writes(versions: list[int], errors: Errors, acks: Acks) -> Writes:
+def _outcome_unknown(ack: CacheServiceError) -> OutcomeUnknown:
+    error = OutcomeUnknown(f"{ack.message}; the operation may have been executed")
+    if isinstance(ack, NotReady):
+        error.metadata[RETRY_KEY] = "true"
+    return error
+
+
+def _leases_to_repeat(keys: list[str], reads: Reads, unconfirmed: list[int]) -> dict[int, Operation]:
+    leased = list(reads.leases)
+    missed = [leased[row] for row in unconfirmed if reads.outcomes[leased[row]] == GetOutcome.MISS]
+    return {position: Get(keys[position], lease=TO_LOAD) for position in missed}
+
+
+def _rows_to_repeat(
+    rows: Sequence[Row], request_ids: Sequence[int], versions: list[int], unconfirmed: list[int]
+) -> dict[int, Operation]:
+    written = [position for position, version in enumerate(versions) if version]
+    positions = [written[row] for row in unconfirmed]
+    return dict(zip(positions, as_sets(rows, request_ids, positions), strict=True))
+
+
+def _complete_writes(versions: list[int], errors: Errors, takeover: Takeover | None, acks: Acks) -> Writes:
     """Builds the result of `set_many`. `acks` has an element for each row whose version is not 0."""
     remaining = iter(acks)
     replicas = [0] * len(versions)
@@ -427,7 +515,12 @@ def _complete_writes(versions: list[int], errors: Errors, acks: Acks) -> Writes:
                 replicas[row] = ack
             else:
                 versions[row], errors[row] = 0, ack
-    return Writes(versions, replicas, errors)
+    writes = Writes(versions, replicas, errors)
+    if takeover is not None and (again := takeover.results):
+        for row in again:
+            del errors[row]
+        writes.put(list(again), Writes.of(list(again.values())))
+    return writes
 
 
 def _acknowledged(operation: Operation, result: Result, replicas: int) -> Result:

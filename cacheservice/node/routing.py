@@ -8,6 +8,7 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
+    RETRY_KEY,
     AnswerTooLarge,
     CacheServiceError,
     DeadlineExceeded,
@@ -17,6 +18,7 @@ from cacheservice.errors import (
     Postponed,
     TooFewReplicas,
     Unavailable,
+    WrongOwner,
 )
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
@@ -117,6 +119,20 @@ class Router:
             (node_id for node_id in node_ids if node_id not in unreachable and node_id not in down), None
         )
 
+    def is_hopeless(self, key: str, is_patient: bool) -> bool:
+        """Whether to fail a request for the key now, since this node is unlikely to find a primary soon.
+
+        The caller can then try another node. A stalled owner may return, and is worth waiting for. So is a
+        stalled majority while the request `is_patient`, because some callers have no other node.
+        """
+        ownership, unreachable = self._ownership, self._agreement.unreachable
+        if not self._agreement.has_quorum:
+            are_dead = bool(unreachable) and not any(self._peers.may_be_stalled(each) for each in unreachable)
+            return are_dead or not is_patient
+        if ownership.holders(key).primary or not ownership.term:
+            return False
+        return ownership.is_minority or ownership.configuration.is_whole or any(unreachable.values())
+
     def attempt_timeout_ms(self, left_ms: int, sent_bytes: int, idempotent: bool) -> int:
         """Returns the milliseconds to wait for one attempt. An idempotent request keeps time for a retry."""
         return attempt_ms(left_ms, self._forward_timeout_ms, sent_bytes, idempotent=idempotent)
@@ -128,15 +144,14 @@ class Router:
         )
 
     def result_after_failure(
-        self, operation: Operation, failure: PeerUnreachable, sent_at: int
+        self, budget: RequestBudget, operation: Operation, failure: PeerUnreachable, sent_at: int
     ) -> OutcomeUnknown | None:
         """Returns None if the operation may be routed again, or an error if that could apply it twice."""
         if not failure.maybe_executed:
             return None
         if not self.may_retry(operation):
             return OutcomeUnknown(f"{failure}; the operation may have been executed", node=failure.node_id)
-        if isinstance(operation, Write) and operation.request_id and operation.first_sent_at is None:
-            operation.first_sent_at = sent_at
+        date_retry(budget, operation, sent_at)
         return None
 
     def final_result(self, budget: RequestBudget, operation: Operation, result: Result) -> Result:
@@ -149,7 +164,10 @@ class Router:
             and not isinstance(result, (OutcomeUnknown, TooFewReplicas))
             and not self._shard.is_repeatable(operation)
         ):
-            return OutcomeUnknown(f"{result.message}; an earlier attempt may have been executed")
+            error = OutcomeUnknown(f"{result.message}; an earlier attempt may have been executed")
+            if isinstance(result, (NotReady, DeadlineExceeded, WrongOwner)):
+                error.metadata[RETRY_KEY] = "true"
+            return error
         return result
 
     def record_attempt(self, count: int, timeout_ms: int = 0, failure: PeerUnreachable | None = None) -> None:
@@ -169,12 +187,26 @@ def _implies_not_executed(budget: RequestBudget, operation: Operation, error: Ca
     return isinstance(error, (Unavailable, DeadlineExceeded, Overloaded))
 
 
-def result_from_peer(result: Result) -> Result | None:
+def result_from_peer(
+    budget: RequestBudget, operation: Operation, result: Result, sent_at: int
+) -> Result | None:
     """Returns a peer's result with its hop counted, or None if the operation must be routed again."""
     if isinstance(result, GetResult):
         result.hops += 1
+    elif isinstance(result, OutcomeUnknown) and RETRY_KEY in result.metadata:
+        return None if date_retry(budget, operation, sent_at) else result
     # The peer's deadline was that of one attempt. The caller may have time for another.
     return None if isinstance(result, (NotReady, DeadlineExceeded)) else result
+
+
+def date_retry(budget: RequestBudget, operation: Operation, sent_at: int) -> bool:
+    """Marks a write as the retry of an attempt that may have been executed; False without a request id."""
+    if not (isinstance(operation, Write) and operation.request_id):
+        return False
+    if operation.first_sent_at is None:
+        operation.first_sent_at = sent_at
+    budget.in_flight_until = max(budget.in_flight_until, sent_at)
+    return True
 
 
 def date_retries(operations: Sequence[Operation], deadline: int) -> None:

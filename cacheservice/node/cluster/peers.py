@@ -100,7 +100,7 @@ class RequestBudget:
         self.term = term
         """When the caller sent the request, as `Ownership.term_at` gives it; 0 if unknown."""
         self.in_flight_until = 0
-        """Until this time, a forwarded attempt that got no response may still be executed; 0 if none."""
+        """Until this time, an attempt with an unknown outcome may still be executed; 0 if there is none."""
 
     def record_unanswered(self, failure: PeerUnreachable, expires_at: int) -> None:
         """Records a forwarded attempt that has failed, and whose own deadline is `expires_at`."""
@@ -129,6 +129,10 @@ class Peers:
         """The same object as `Agreement.unreachable`, which maintains it."""
         self.probe = probe
         self._suspect = suspect
+
+    def may_be_stalled(self, node_id: str) -> bool:
+        """Whether a node that is missing may be back in a moment: it is not known to be dead."""
+        return node_id in self.view.active and not self.unreachable.get(node_id)
 
     def failed(self, failure: PeerUnreachable, waited_ms: int) -> None:
         """Has a peer checked that did not respond. A very short timeout says nothing, and is ignored."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewReplicas, format_key
@@ -26,9 +26,7 @@ from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
-
-Acks: TypeAlias = list[int | CacheServiceError]
-"""For each change, the number of nodes that hold it, or the reason why it must not be acknowledged."""
+from cacheservice.node.takeover import Acks, Takeover
 
 TIMEOUTS_PER_REQUEST: Final = 4
 """Number of replication timeouts after which a request counts as lost, even if its node responds to pings."""
@@ -56,6 +54,8 @@ class _Write:
         self.groups: _Groups | None = None
         self.must_restart = False
         """Whether a replica needs the present state of a key that may only travel with its group."""
+        self.takeover: Takeover | None = None
+        self.is_taken_over = False
         self.delivery: Delivery | None = None
         """None while the write sends no requests."""
         self.may_overtake = True
@@ -113,12 +113,15 @@ class Replicator:
     def writes_in_flight(self) -> int:
         return len(self._writes)
 
-    def replicate(self, changes: Sequence[Change], timeout_ms: int) -> asyncio.Future[Acks]:
+    def replicate(
+        self, changes: Sequence[Change], timeout_ms: int, takeover: Takeover | None = None
+    ) -> asyncio.Future[Acks]:
         """Replicates changes that this node has just made as the primary. Completes within `timeout_ms`."""
         now = self._clock.now_ms()
         late_ms = max(MIN_FAILURE_WAIT_MS, attempt_ms(timeout_ms, self._timeout_ms))
         write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10)
         write.is_listed = self.forked.is_listing
+        write.takeover = takeover
         self._writes[write] = None
         self._bytes_in_flight += write.size
         if write.waits is not None:
@@ -166,6 +169,7 @@ class Replicator:
                 if isinstance(write.acks[row], int):
                     write.acks[row] = 1
             else:
+                write.is_taken_over = True
                 self._fail(write, row, NotReady("another node has taken over the key"))
         write.changes, write.acks = changes, write.acks[: len(changes)]
         write.groups, write.must_restart = None, False
@@ -427,7 +431,11 @@ class Replicator:
             write.waits.end(REPLICAS)
         if write.groups is not None:
             del write.acks[len(write.original) :]
-        if not write.done.done():
+        if write.done.done():
+            return
+        if write.is_taken_over and write.takeover is not None:
+            write.takeover.begin(write.acks, write.done)
+        else:
             write.done.set_result(write.acks)
 
     def _check_at(self, due: int, now: int) -> None:

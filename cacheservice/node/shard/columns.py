@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.operations import GetResult, Lease, LoadFailure, Result, SetResult
+from cacheservice.node.operations import GetResult, Lease, LoadFailure, Result, Set, SetResult
 from cacheservice.node.shard.response_size import ROW_BYTES, overflowing_positions, too_large
 from cacheservice.store import Dictionary
 from cacheservice.store.record import Record
@@ -120,6 +120,8 @@ class Reads(Record):
                 self.versions[row] = self.ttl_ms[row] = 0
             if self.from_replica is not None:
                 self.from_replica[row] = False
+            if self.compressed:
+                self.compressed.pop(row, None)
             self.errors[row] = too_large()
 
     def fit(self, max_bytes: int) -> Reads:
@@ -182,6 +184,16 @@ class Writes(Record):
             _spread(self.replicas, refused, 0),
             _spread_errors(self.errors, len(self.versions), refused),
         )
+
+
+def as_sets(rows: Sequence[Row], request_ids: Sequence[int], positions: Sequence[int]) -> list[Set]:
+    """Returns the rows at these positions as operations. `request_ids` is empty if they have none."""
+    operations: list[Set] = []
+    for position in positions:
+        key, value, ttl_ms, stale_ms = rows[position]
+        operations.append(Set(key, value, ttl_ms, stale_ms))
+        operations[-1].request_id = request_ids[position] if request_ids else 0
+    return operations
 
 
 def without_rows(column: list[Cell], errors: Errors) -> list[Cell]:
