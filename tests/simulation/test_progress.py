@@ -35,13 +35,15 @@ async def keep_busy(world: World) -> None:
 def overload(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes sweeps slow, and loses the first delivery of every third fence."""
     remove, invalidate = Sweeps.remove, SimNode.invalidate
+    lost: set[tuple[str, Fence]] = set()
 
     async def remove_slowly(*arguments: Any) -> int:
         await asyncio.sleep(SWEEP_SECONDS)
         return await remove(*arguments)
 
     async def lose_some(host: SimNode, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
-        if len(fences) == 1 and int(fences[0].pattern[1:]) % 3 == 0:
+        if len(fences) == 1 and int(fences[0].pattern[1:]) % 3 == 0 and (node_id, fences[0]) not in lost:
+            lost.add((node_id, fences[0]))
             raise PeerUnreachable(node_id, "overloaded", maybe_executed=False)
         return await invalidate(host, node_id, fences, timeout_ms=timeout_ms)
 

@@ -26,7 +26,7 @@ from cacheservice.errors import (
     NotOnDisk,
     NotReady,
 )
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.agreement import HEARTBEAT_MS, Agreement
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
@@ -216,10 +216,15 @@ class Invalidations:
         self, kind: FenceKind, patterns: list[str], deadline: int, give_up_at: int
     ) -> InvalidationResult:
         removed, is_first = 0, True
+        announced = [Fence(kind, pattern, 0) for pattern in patterns]
         while self._clock.now_ms() < give_up_at:
             with before_fence(is_first=is_first):
-                announcement = await self._announce(kind, patterns, deadline, give_up_at)
-                self._require_available(announcement.fences)
+                # Otherwise retries would fill the nodes with announcements.
+                await self._until_available(announced, give_up_at)
+                announcement = await self._announce(announced, deadline, give_up_at)
+                if announcement is None:
+                    continue
+                await self._until_available(announced, give_up_at)
             if announcement.closed_at <= deadline and self._clock.now_ms() < announcement.open_until:
                 result, is_complete = await self._execute(announcement, deadline, give_up_at)
                 removed, is_first = removed + result.removed, False
@@ -232,38 +237,46 @@ class Invalidations:
                 raise DeadlineExceeded("the deadline passed before the invalidation was complete")
             raise NotReady("not all nodes confirmed the invalidation in time")
 
-    async def _announce(
-        self, kind: FenceKind, patterns: list[str], deadline: int, give_up_at: int
-    ) -> _Announcement:
-        """Announces the fences to all nodes, and chooses their version. Removes nothing."""
+    async def _announce(self, announced: list[Fence], deadline: int, give_up_at: int) -> _Announcement | None:
+        """Announces the fences to all nodes, and chooses their version. Removes nothing.
+
+        Returns None if a node has missed the announcement, but responds again.
+        """
         closed_at = began = self._clock.now_ms()
         timeout_ms = min(self._forward_timeout_ms, max(1, (deadline - began) // 3))
         # An announcement must expire before the caller gives up, however long it takes to arrive.
         open_ms = min(FENCE_MS, max(0, deadline - began - timeout_ms))
-        unreachable: list[str] = []
+        unreachable: dict[str, bool] = {}  # True if the node was silent. One that refused would do so again.
 
         async def ask(node_id: str, above: int, within_ms: int, fences: list[Fence]) -> int:
             nonlocal closed_at
-            version = await self._peer_version(node_id, above, within_ms, fences, timeout_ms)
-            if version is None:
-                unreachable.append(node_id)
-            else:
-                closed_at = max(closed_at, self._clock.now_ms() + within_ms)
-            return version or 0
+            try:
+                version = await self._transport.next_version(
+                    node_id, above=above, fence_within_ms=within_ms, fences=fences, timeout_ms=timeout_ms
+                )
+            except PeerUnreachable as failure:
+                self._peers.failed(failure, timeout_ms)
+                self._agreement.suspect(node_id)
+                unreachable[node_id] = failure.maybe_executed
+                return 0
+            closed_at = max(closed_at, self._clock.now_ms() + within_ms)
+            return version
 
-        async def highest_version(above: int, within_ms: int, fences: list[Fence]) -> int:
+        async def highest_version(above: int, within_ms: int, fences: list[Fence]) -> int | None:
             asked = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
             versions = await asyncio.gather(*(ask(each, above, within_ms, fences) for each in asked))
-            await self._until_excluded(unreachable, give_up_at)
+            while responsive := await self._until_excluded(list(unreachable), give_up_at):
+                if any(unreachable[each] for each in responsive):
+                    return None
             return self.next_version(max(versions, default=0), 0, [])
 
-        processes, announced = self.sender.processes(), [Fence(kind, pattern, 0) for pattern in patterns]
-        self._require_available(announced)  # Otherwise retries would fill the nodes with announcements.
+        processes = self.sender.processes()
         self.next_version(0, open_ms, announced)
         version = await highest_version(0, open_ms, announced)
         # All clocks must pass the fence before it exists. If it arrived late, it would remove later writes.
-        await highest_version(version, 0, [])
-        fences = [Fence(kind, pattern, version) for pattern in patterns]
+        if version is None or await highest_version(version, 0, []) is None:
+            return None
+        fences = [Fence(each.kind, each.pattern, version) for each in announced]
         return _Announcement(fences, processes, sorted(unreachable), began + open_ms, closed_at)
 
     async def _execute(
@@ -280,14 +293,22 @@ class Invalidations:
         sweep, term = self._remove(fences), self._ownership.term
         remote = await self.sender.send(others, fences, send_timeout_ms)
         failed = [node_id for node_id in others if node_id not in remote]
-        await self._until_excluded(failed, max(give_up_at, announcement.closed_at), term)
+        while late := await self._until_excluded(failed, max(give_up_at, announcement.closed_at), term):
+            remote |= await self.sender.send(late, fences, max(1, (deadline - self._clock.now_ms()) // 2))
+            failed = [node_id for node_id in failed if node_id not in remote]
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
         applied = {self._node_id: await self._applied(await sweep, fences, durable), **remote}
         if any(each.is_unsaved for each in applied.values()):
             saved = {node_id for node_id, each in applied.items() if not each.is_unsaved}
             await self._save_version(fences[0].version, saved, max(give_up_at, announcement.closed_at))
-        if any(map(self._ownership.configuration.refuses_keys, covered)):
+
+        def refuses_keys() -> bool:
+            return any(map(self._ownership.configuration.refuses_keys, covered))
+
+        if refuses_keys() and await self._outlast_stall(refuses_keys, give_up_at):
+            is_complete = False  # The node that has returned needs a pass too.
+        if refuses_keys():
             is_applied = is_complete and all(map(self._may_fence, covered))
             # Their versions are unknown, and a disk could bring them back after the fence has expired.
             raise NoOwnerReachable(
@@ -318,14 +339,36 @@ class Invalidations:
             self._agreement.end_term(ownership.term, self._node_id)
             await self._agreement.changed(deadline - self._clock.now_ms())
 
+    async def _outlast_stall(self, is_refused: Callable[[], bool], give_up_at: int) -> bool:
+        """Waits while `is_refused`, for half of the time at most, if an excluded node may only be stalled.
+
+        Returns whether the refusal has ended.
+        """
+        until = (self._clock.now_ms() + give_up_at) // 2
+        while is_refused():
+            current, left_ms = self._ownership.configuration, until - self._clock.now_ms()
+            excluded = current.seats.keys() - current.members
+            if left_ms <= 0 or not any(map(self._peers.may_be_stalled, excluded)):
+                return False
+            await self._agreement.changed(left_ms)
+        return True
+
+    async def _until_available(self, fences: list[Fence], give_up_at: int) -> None:
+        """Like `_require_available`, but waits for stalled nodes."""
+        await self._outlast_stall(lambda: not all(map(self._may_fence, self._guarantees(fences))), give_up_at)
+        self._require_available(fences)
+
+    def _guarantees(self, fences: list[Fence]) -> set[Guarantee]:
+        distinct = fences if fences and plain_kind(fences[0].kind) is FenceKind.PREFIX else fences[:1]
+        return {guarantee for fence in distinct for guarantee in self._covered(fence)}
+
     def _require_available(self, fences: list[Fence]) -> set[Guarantee]:
         """Returns the guarantees that fences of one kind cover. Raises NoOwnerReachable and NotReady."""
         if not self._ownership.term:
             raise NotReady(
                 "not invalidated: this node has not joined a cluster yet; retry, or check its seeds"
             )
-        distinct = fences if fences and plain_kind(fences[0].kind) is FenceKind.PREFIX else fences[:1]
-        covered = {guarantee for fence in distinct for guarantee in self._covered(fence)}
+        covered = self._guarantees(fences)
         if not all(map(self._may_fence, covered)):
             raise NoOwnerReachable(
                 "not invalidated: some journaled or strict keys lack their majority or their holders; "
@@ -348,9 +391,10 @@ class Invalidations:
             for each in current.members - {self._node_id}
         )
 
-    async def _until_excluded(self, node_ids: Sequence[str], deadline: int, term: float = inf) -> None:
+    async def _until_excluded(self, node_ids: Sequence[str], deadline: int, term: float = inf) -> list[str]:
         """Waits until each node is excluded, or has joined again after `term`.
 
+        Returns earlier with any that respond to pings: they will not be excluded, and must be asked again.
         Only a member may go on without an excluded node: the cluster awaits no other node's backlog.
         """
 
@@ -358,13 +402,18 @@ class Invalidations:
             seat = self._ownership.configuration.seats.get(node_id)
             return seat is not None and (0 < seat.joined <= term or not self._ownership.is_serving())
 
+        ask_again_at = self._clock.now_ms() + HEARTBEAT_MS
         while missing := sorted(filter(is_awaited, node_ids)):
             if self._clock.now_ms() >= deadline:
                 raise NotReady(
                     f"{', '.join(missing)} did not confirm the invalidation in time; "
                     "if this persists, check the disks and clocks"
                 )
-            await self._agreement.changed(deadline - self._clock.now_ms())
+            responsive = [each for each in missing if each not in self._agreement.unreachable]
+            if responsive and self._clock.now_ms() >= ask_again_at:
+                return responsive
+            await self._agreement.changed(min(HEARTBEAT_MS, deadline - self._clock.now_ms()))
+        return []
 
     def next_version(self, above: int, fence_within_ms: int, fences: Sequence[Fence]) -> int:
         """Serves `Transport.next_version`. Raises NotReady if this node could not apply the fences."""
@@ -467,18 +516,6 @@ class Invalidations:
         """Returns the guarantees of the keys that the fence may cover."""
         covered = {policy.guarantee for policy in covered_policies(fence, self._shard.namespaces)}
         return self._ownership.configuration.placements.keys() & covered
-
-    async def _peer_version(
-        self, node_id: str, above: int, within_ms: int, fences: list[Fence], timeout_ms: int
-    ) -> int | None:
-        try:
-            return await self._transport.next_version(
-                node_id, above=above, fence_within_ms=within_ms, fences=fences, timeout_ms=timeout_ms
-            )
-        except PeerUnreachable as failure:
-            self._peers.failed(failure, timeout_ms)
-            self._agreement.suspect(node_id)
-            return None
 
     def recently_dead(self) -> list[str]:
         """Returns the nodes that were declared dead within the last FENCE_MS.

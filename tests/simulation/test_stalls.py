@@ -1,0 +1,219 @@
+"""A call does not fail because nodes stand still for a moment, even if its caller cannot try another node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from itertools import count
+from random import Random
+from typing import Any
+
+import pytest
+
+from cacheservice.errors import CacheServiceError, OutcomeUnknown
+from cacheservice.node.operations import (
+    TO_LOAD,
+    Delete,
+    Get,
+    GetResult,
+    Increment,
+    IncrementResult,
+    Operation,
+    Result,
+    Set,
+    Write,
+)
+from cacheservice.node.shard.columns import rows_of
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.tasks import resolve
+from cacheservice.server.codecs import collections as codec
+from cacheservice.v1 import collections_pb2 as pb
+from tests.simulation.marks import in_simulation
+from tests.simulation.test_partitions import simulate
+from tests.simulation.virtual_time import now
+from tests.simulation.workload import serve_columns, transaction
+from tests.simulation.world import SimNode, World
+
+STALL_SECONDS = 0.7
+TIMEOUT_MS = 5_000
+"""A node's default, which Redis clients get."""
+NAMESPACES = Namespaces(
+    by_name={"strict": NamespacePolicy(is_strict=True), "disk": NamespacePolicy(journal=JournalMode.WRITE)}
+)
+_REQUEST_IDS = count(1)
+
+Request = Callable[[SimNode, str], Coroutine[Any, Any, list[Result]]]
+
+
+def once(write: Write) -> Operation:
+    write.request_id = next(_REQUEST_IDS)
+    return write  # type: ignore[return-value]
+
+
+def single(build: Callable[[str], Operation]) -> Request:
+    return lambda node, key: node.serve(build(key), TIMEOUT_MS)
+
+
+def columns(build: Callable[[str], Operation]) -> Request:
+    return lambda node, key: serve_columns(node, build(key), TIMEOUT_MS)
+
+
+async def scattered(node: SimNode, key: str) -> list[Result]:
+    """Writes to all primaries."""
+    keys = [key, *(f"{key}:{number}" for number in range(12))]
+    rows = rows_of(keys, [b"1"] * len(keys), [], [])
+    return list((await resolve(node.node.coordinator.set_many(rows, TIMEOUT_MS))).errors.values())
+
+
+async def invalidation(node: SimNode, key: str) -> list[Result]:
+    try:
+        await node.node.invalidations.invalidate(FenceKind.PREFIX, f"{key}:", TIMEOUT_MS)
+    except CacheServiceError as error:
+        return [error]
+    return []
+
+
+REQUESTS: dict[str, Request] = {
+    "set": single(lambda key: once(Set(key, b"1"))),
+    "set_many": columns(lambda key: Set(key, b"1")),
+    "scattered": scattered,
+    "delete": single(lambda key: once(Delete(key))),
+    "lease": single(lambda key: Get(key, lease=TO_LOAD)),
+    "leases": columns(lambda key: Get(key, lease=TO_LOAD)),
+    "get": single(Get),
+    "increment": single(lambda key: once(Increment(key))),
+    "transaction": single(lambda key: once(transaction(f"INCR {key}"))),
+    "push": single(lambda key: once(codec.decode(pb.ListPushRequest(key=key, elements=[b"1"])))),  # type: ignore[arg-type]
+    "invalidation": invalidation,
+}
+
+
+def key_of(world: World, primary: str, namespace: str) -> str:
+    ownership = world.nodes[primary].node.ownership
+    return next(key for number in count() if ownership.is_primary(key := f"{namespace}:{number}"))
+
+
+async def during_takeover(
+    world: World, via: str, key: str, request: Request, *, is_copied: bool
+) -> list[Result]:
+    """n1 applies the request, and is replaced before its replicas respond, which may have the change."""
+    n1, network = world.nodes["n1"], world.network
+    pending = world.nodes[via].spawn(request(world.nodes[via], key))
+    while not n1.node.replicator.writes_in_flight:
+        await asyncio.sleep(0.00001)
+    others = [world.nodes[each].address for each in ("n2", "n3")]
+    links = [(other, n1.address) for other in others] + [(n1.address, other) for other in others] * (
+        not is_copied
+    )
+    network.cut.update(links)
+    stall = asyncio.create_task(world.stand_still(n1, 10))
+    while "n1" in world.nodes["n2"].node.ownership.configuration.members:
+        world.nodes["n2"].node.agreement.suspect("n1")
+        await asyncio.sleep(0.01)
+    network.cut.clear()
+    stall.cancel()
+    return await pending
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+@pytest.mark.parametrize("name", ["set", "set_many", "scattered", "delete", "lease", "leases", "push"])
+def test_a_request_whose_primary_is_replaced_is_routed_again(name: str, via: str) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "page")
+        results = await during_takeover(world, via, key, REQUESTS[name], is_copied=False)
+        assert not any(isinstance(each, CacheServiceError) for each in results), results
+        assert all(each.lease for each in results if isinstance(each, GetResult))
+        if name in ("set", "set_many", "scattered"):
+            [found] = await world.nodes["n3"].serve(Get(key), TIMEOUT_MS)
+            assert isinstance(found, GetResult)
+            assert found.value == b"1"
+
+    simulate(3, story)
+
+
+@pytest.mark.parametrize("is_copied", [True, False])
+@pytest.mark.parametrize("via", ["n1", "n2"])
+@pytest.mark.parametrize(
+    ("name", "namespace"), [("increment", "page"), ("transaction", "strict"), ("increment", "disk")]
+)
+def test_a_rerouted_increment_counts_once(name: str, namespace: str, via: str, is_copied: bool) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", namespace)
+        [result] = await during_takeover(world, via, key, REQUESTS[name], is_copied=is_copied)
+        assert not isinstance(result, CacheServiceError), result
+        assert sum(each.node.shard.completions.replayed for each in world.nodes.values()) == is_copied
+        [after] = await world.nodes["n3"].serve(once(Increment(key)), TIMEOUT_MS)
+        assert isinstance(after, IncrementResult)
+        assert after.value == 2
+
+    simulate(3, story, NAMESPACES, has_disks=namespace == "disk")
+
+
+@pytest.mark.parametrize("via", ["n1", "n2"])
+def test_an_increment_without_a_request_id_is_not_repeated(via: str) -> None:
+    async def story(world: World) -> None:
+        key = key_of(world, "n1", "page")
+        [result] = await during_takeover(world, via, key, single(Increment), is_copied=True)
+        assert isinstance(result, OutcomeUnknown)
+        [found] = await world.nodes["n3"].serve(Get(key), TIMEOUT_MS)
+        assert isinstance(found, GetResult)
+        assert found.value == b"1"
+
+    simulate(3, story)
+
+
+@pytest.mark.parametrize("name", ["set", "increment", "invalidation"])
+def test_a_request_outlasts_a_stall_of_the_majority(name: str) -> None:
+    async def story(world: World) -> None:
+        n1, n2, n3 = world.nodes.values()
+        stalls = asyncio.gather(world.stand_still(n2, 1.8), world.stand_still(n3, 1.8))
+        while n1.node.agreement.has_quorum:
+            await asyncio.sleep(0.01)
+        results = await REQUESTS[name](n1, key_of(world, "n1", "page"))
+        assert not any(isinstance(each, CacheServiceError) for each in results), results
+        await stalls
+
+    simulate(3, story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 20))])
+def test_no_call_fails_while_each_node_stalls_now_and_then(seed: int) -> None:
+    random, failures, increments = Random(seed), list[str](), Counter[str]()
+
+    async def stall(world: World, node: SimNode, until: float) -> None:
+        await asyncio.sleep(random.uniform(0, 2))
+        while now() < until:
+            await world.stand_still(node, STALL_SECONDS)
+            await asyncio.sleep(random.uniform(1.4, 2.6))
+
+    async def call(node: SimNode) -> None:
+        name, began = random.choice(list(REQUESTS)), now()
+        key = f"{random.choice(('page', 'page', 'strict'))}:{name}:{random.randrange(20)}"
+        if name in ("set_many", "scattered"):  # Strict writes need request ids.
+            key = key.replace("strict", "page")
+        increments[key] += name in ("increment", "transaction")
+        errors = [each for each in await node.spawn(REQUESTS[name](node, key)) if isinstance(each, Exception)]
+        # An invalidation needs all nodes, and may wait for one after the other.
+        if errors or now() - began > (3 if name == "invalidation" else 2):
+            failures.append(f"{began:.3f}+{now() - began:.3f} {name} {key} at {node.node_id}: {errors[:1]}")
+
+    async def story(world: World) -> None:
+        nodes, until = list(world.nodes.values()), now() + 20
+        async with asyncio.TaskGroup() as group:
+            for node in nodes:
+                group.create_task(stall(world, node, until))
+            while now() < until:
+                group.create_task(call(random.choice(nodes)))
+                await asyncio.sleep(random.expovariate(40))
+        assert not failures, "\n".join(failures)
+        await world.until_whole(10)
+        for key, expected in (+increments).items():
+            [found] = await nodes[0].serve(Get(key), TIMEOUT_MS)
+            assert isinstance(found, GetResult)
+            assert int(found.value) == expected, key
+        assert not world.bugs
+
+    simulate(3, story, NAMESPACES)
