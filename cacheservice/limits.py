@@ -9,6 +9,8 @@ MAX_TAG_BYTES: Final = 128
 MAX_TAGS: Final = 16
 MAX_INVALIDATED_TAGS: Final = 1_000
 """Maximum number of tags in one invalidation."""
+SHORT_LEASE_MS: Final = 1_000
+"""Maximum length of a lease that was requested with `short_first`, until it is renewed."""
 MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
 MAX_MEMBER_BYTES: Final = 1024

@@ -126,7 +126,7 @@ class Coordinator:
         *,
         values_only: bool = False,
         nearest: bool = False,
-        lease: bool = False,
+        lease: int = 0,
         wait_ms: int = 0,
         keep_compressed: bool = False,
     ) -> MaybeDeferred[Reads]:
@@ -142,7 +142,7 @@ class Coordinator:
                 keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
             )
             if reads is not None:
-                return self._primary.commit_leases(keys, reads, timeout_ms) if reads.leases else reads
+                return self._primary.commit_leases(keys, lease, reads, timeout_ms) if reads.leases else reads
         if not (nearest or lease):
             return self.spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
         if not lease and self._router.can_read_locally(keys):

@@ -84,6 +84,8 @@ TO_LOAD: Final = 1
 """Lease kind: the caller will load the value from its origin."""
 TO_COPY: Final = 2
 """Lease kind: the caller will copy the value from another cache, so load limits do not apply."""
+SHORT_FIRST: Final = 4
+"""Flag for either kind: the caller renews, so the lease may be short until then."""
 
 
 class Get(Record):
@@ -95,7 +97,7 @@ class Get(Record):
         self.nearest = nearest
         """Whether a nearby replica may serve the read, although it may lack the latest write."""
         self.lease = lease
-        """Whether the caller wants the lease if the value is missing: TO_LOAD, TO_COPY, or 0."""
+        """Whether the caller wants the lease if the value is missing: a lease kind with its flag, or 0."""
 
 
 class Write(Record):

@@ -27,7 +27,6 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.operations import (
-    TO_LOAD,
     Change,
     CollectionRead,
     CollectionWritten,
@@ -238,7 +237,7 @@ class Primary:
         keys: list[str],
         *,
         values_only: bool = False,
-        lease: bool = False,
+        lease: int = 0,
         keep_compressed: bool = False,
     ) -> Reads | None:
         """Reads the keys as columns; returns None unless this node is their primary and none is strict.
@@ -254,13 +253,15 @@ class Primary:
             reads.from_replica = self._ownership.from_replica(self._peers.node_id, keys)
         return reads
 
-    def commit_leases(self, keys: list[str], reads: Reads, timeout_ms: int) -> MaybeDeferred[Reads]:
+    def commit_leases(
+        self, keys: list[str], lease: int, reads: Reads, timeout_ms: int
+    ) -> MaybeDeferred[Reads]:
         """Commits the leases that `get_many` has just granted, and withdraws those for which that fails."""
         if not self._ownership.needs_replication:
             return reads
         changes = [self._shard.confirmation(keys[row]) for row in reads.leases]
         budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, MAX_HOPS)
-        takeover = self._takeover(budget, partial(_leases_to_repeat, keys, reads))
+        takeover = self._takeover(budget, partial(_leases_to_repeat, keys, lease, reads))
         acks = self.commit(budget, changes, takeover)
         return then(acks, partial(self._complete_leases, keys, reads, takeover))
 
@@ -490,10 +491,12 @@ def _outcome_unknown(ack: CacheServiceError) -> OutcomeUnknown:
     return error
 
 
-def _leases_to_repeat(keys: list[str], reads: Reads, unconfirmed: list[int]) -> dict[int, Operation]:
+def _leases_to_repeat(
+    keys: list[str], lease: int, reads: Reads, unconfirmed: list[int]
+) -> dict[int, Operation]:
     leased = list(reads.leases)
     missed = [leased[row] for row in unconfirmed if reads.outcomes[leased[row]] == GetOutcome.MISS]
-    return {position: Get(keys[position], lease=TO_LOAD) for position in missed}
+    return {position: Get(keys[position], lease=lease) for position in missed}
 
 
 def _rows_to_repeat(

@@ -224,7 +224,7 @@ class Gateway:
         *,
         values_only: bool = False,
         nearest: bool = False,
-        lease: bool = False,
+        lease: int = 0,
         wait_ms: int = 0,
         keep_compressed: bool = False,
     ) -> MaybeDeferred[Reads]:
@@ -232,7 +232,7 @@ class Gateway:
         timeout = self._admit(caller, timeout_ms)
         denied: Errors = {}
         if self._has_rules:
-            denied = self._access.denied_keys(caller, keys, reads=True, writes=lease)
+            denied = self._access.denied_keys(caller, keys, reads=True, writes=lease > 0)
         reads = self._in_flight(
             caller,
             self._coordinator.get_many(

@@ -274,6 +274,7 @@ class LeaseOptions(_message.Message):
 
     WAIT_MS_FIELD_NUMBER: _builtins.int
     SPARES_ORIGIN_FIELD_NUMBER: _builtins.int
+    SHORT_FIRST_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -282,15 +283,21 @@ class LeaseOptions(_message.Message):
     """True: the value will not be loaded from its origin but comes from elsewhere, as in an import. The
     namespace's max_loads_per_second does not apply then.
     """
+    short_first: _builtins.bool
+    """True: the lease lasts at most 1,000 milliseconds until its first renewal, so that others do not wait long if the
+    response is lost. Renew it 250 and 500 milliseconds after the response. Ignored if the key's previous lease has
+    expired within the last lease_ms: its holder may still be loading, and the next one may be unable to renew too.
+    """
     def __init__(
         self,
         *,
         wait_ms: _builtins.int = ...,
         spares_origin: _builtins.bool = ...,
+        short_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["spares_origin", b"spares_origin", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["short_first", b"short_first", "spares_origin", b"spares_origin", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -414,8 +421,9 @@ class GetResponse(_message.Message):
     another caller holds it, unless load_failure is set.
     """
     lease_ms: _builtins.int
-    """With a lease_token: milliseconds until another caller may be given the lease, unless RenewLeases is called.
-    A Set that comes later still stores, if nobody wrote, removed or invalidated the key meanwhile.
+    """With a lease_token: milliseconds until another caller may be given the lease, unless RenewLeases is called;
+    but see LeaseOptions.short_first. A Set that comes later still stores, if nobody wrote, removed or invalidated
+    the key meanwhile.
     """
     recently_changed: _builtins.bool
     """With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a

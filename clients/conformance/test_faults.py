@@ -41,7 +41,7 @@ async def node() -> AsyncIterator[ProxiedNode]:
     proxy, front, back = Proxy(), free_port(), free_port()
     async with (
         proxy.listening("127.0.0.1", front, back),
-        LocalCluster(listen=f"127.0.0.1:{back}", advertise=f"127.0.0.1:{front}"),
+        LocalCluster(listen=f"127.0.0.1:{back}", advertise=f"127.0.0.1:{front}", lease_seconds=3_600),
         Client(f"127.0.0.1:{back}", routing="proxy", timeout=WAIT_SECONDS) as raw,
     ):
         # A node refuses retries of writes that may be older than itself, and clients underestimate its clock.
@@ -73,6 +73,26 @@ async def test_a_write_happens_once_despite_a_lost(
     assert await interrupted("set", value=1, if_absent=True)
     assert await interrupted("delete", if_version=str((await node.raw.set(f"{key}:delete", b"1")).version))
     assert await interrupted("rate_limit", limit=1, period_ms=3_600_000) == {"allowed": True, "remaining": 0}
+
+
+async def test_a_lease_whose_response_was_lost_is_short(
+    adapter: Adapter, node: ProxiedNode, key: str
+) -> None:
+    async with adapter.opened(node.address) as client:
+        await until_connected(client)
+        intercepted = node.proxy.intercept(key)
+        call = client("get_or_load", key=key)
+        connection = await intercepted
+        await connection.deliver()
+        connection.cut()
+        await client.finish_load(value=1)
+        assert await call == 1
+        # A client may have loaded without the cache, so only another one shows that the lease has ended.
+        assert await node.raw.get_or_load(key, other_loader, wait=WAIT_SECONDS)
+
+
+async def other_loader(_: str) -> bytes:
+    return b"2"
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,8 @@ const (
 	maxLeaseWaits   = 64          // Such requests at a time. Further keys are polled in batches.
 	maxRefreshes    = 1_000       // In the background. Further stale values are returned without a refresh.
 	maxFailureBytes = 1_024
+
+	firstRenewal = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
 )
 
 // A Loader reads a value from its origin, such as a database. It returns [ErrNotFound] if there is none.
@@ -278,7 +280,7 @@ func (l load) waitForOthers(ctx context.Context) outcome {
 }
 
 func (l load) askForLease(ctx context.Context) (found *pb.GetResponse, err error) {
-	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{}}
+	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{ShortFirst: true}}
 	select {
 	case l.waits <- struct{}{}:
 		defer func() { <-l.waits }()
@@ -336,11 +338,13 @@ func (l load) underLease(ctx context.Context, lease *pb.LeaseAt) outcome {
 	return outcome{data: data, err: err, cutoff: began}
 }
 
-// renew goes on after a refusal, which may only mean that the key's primary was unreachable.
-func (l load) renew(ctx context.Context, token []byte, interval time.Duration) {
-	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Renew{Renew: &pb.HeldLease{Key: l.key, LeaseToken: token}}}
-	for sleep(ctx, interval) {
-		l.cluster.execute(ctx, &call{key: l.key, operation: operation})
+// renew goes on after a refusal, which may only mean that the key's primary was unreachable. The pauses double up
+// to longest, and no renewal waits for an earlier one, so a short lease survives the loss of the first.
+func (l load) renew(ctx context.Context, token []byte, longest time.Duration) {
+	for age, pause := time.Duration(0), min(firstRenewal, longest); sleep(ctx, pause); pause = min(age, longest) {
+		age += pause
+		operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Renew{Renew: &pb.HeldLease{Key: l.key, LeaseToken: token}}}
+		go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
 	}
 }
 

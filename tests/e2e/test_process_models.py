@@ -49,10 +49,10 @@ RENEWALS_AFTER_A_FORK = """
 import os, sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from cacheservice import SyncClient
-from cacheservice.client.loading import leases, single_flight
+from cacheservice.client.loading import backend, load as loading
 from cacheservice.client.locks import Claim
 
-single_flight.RENEWALS_PER_LEASE = 500
+loading.RENEWALS_PER_LEASE = 500
 Claim.renewal_pause = lambda _: 0.02
 
 def is_renewed_after_a_fork(renewer):
@@ -70,7 +70,7 @@ def is_renewed_after_a_fork(renewer):
 
 def load(key):
     with ThreadPoolExecutor() as other:
-        assert other.submit(is_renewed_after_a_fork, leases.LeaseKeeper).result()
+        assert other.submit(is_renewed_after_a_fork, backend.ValueBackend).result()
     return b"v"
 
 cache = SyncClient(sys.argv[1:], timeout=30)

@@ -546,7 +546,7 @@ class LeasedReadBatch(ReadBatch):
 
     def _fill(self, request: pb.ExchangeRequest) -> None:
         super()._fill(request)
-        request.get.lease.SetInParent()
+        request.get.lease.short_first = True
 
     def results(self, response: pb.ExchangeResponse) -> list[Any]:
         columns = response.get

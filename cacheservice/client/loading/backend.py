@@ -66,7 +66,8 @@ class ValueBackend:
 
     async def wait(self, key: str, seconds: float) -> LeasedRead:
         """Reads the key, and lets the node wait up to `seconds` for another caller's load (long polling)."""
-        request = pb.GetRequest(key=key, lease=pb.LeaseOptions(wait_ms=max(1, round(seconds * 1_000))))
+        options = pb.LeaseOptions(wait_ms=max(1, round(seconds * 1_000)), short_first=True)
+        request = pb.GetRequest(key=key, lease=options)
         response = await self._call_primary(
             lambda node, timeout: node.cache.Get(request, timeout=timeout), key, seconds
         )

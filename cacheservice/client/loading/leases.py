@@ -15,6 +15,7 @@ from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
 from cacheservice.client.loading.load import CachingOptions, Load
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, Overloaded, Unavailable, format_key
+from cacheservice.futures import UPKEEP
 from cacheservice.limits import MAX_BATCH
 from cacheservice.otel import untraced_context
 
@@ -75,8 +76,11 @@ class LeaseKeeper:
                 self._spawn(self._retry(send))
             return None
 
-    async def renew(self, held: Sequence[tuple[str, bytes]]) -> None:
-        """Renews the leases, given as pairs of key and token."""
+    def renew(self, held: Sequence[tuple[str, bytes]]) -> None:
+        """Renews pairs of key and token in the background, so that a hung node delays no later renewal."""
+        self._spawn(self._renew(held), UPKEEP)
+
+    async def _renew(self, held: Sequence[tuple[str, bytes]]) -> None:
         for start in range(0, len(held), MAX_BATCH):
             part = held[start : start + MAX_BATCH]
             try:
@@ -101,11 +105,11 @@ class LeaseKeeper:
         if tasks:
             await asyncio.wait(tasks)
 
-    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, object], name: str | None = None) -> None:
         if self._is_closed:
             work.close()
             return
-        task = asyncio.create_task(work, context=untraced_context())
+        task = asyncio.create_task(work, name=name, context=untraced_context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

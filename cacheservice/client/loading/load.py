@@ -14,9 +14,13 @@ from weakref import ref
 
 from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.errors import LoadFailed
+from cacheservice.limits import SHORT_LEASE_MS
 
 MAX_RETRY_DELAY_MS = 250
 """Longest backoff after a failed load that callers wait out. It equals the backoff after one failure."""
+FIRST_RENEWAL_SECONDS = SHORT_LEASE_MS / 4_000
+"""Faster loads send no renewal. The pauses then double, so a short lease survives the loss of one."""
+RENEWALS_PER_LEASE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +68,12 @@ class Load:
     """The cached entry that may still be served during the load (a refresh); None if there is none."""
     done: asyncio.Future[LoadResult]
     lost: OnLost
-    """Called, in any thread, if this object is garbage collected before the load ended."""
+    """Called, in any thread, if this object is abandoned or garbage collected before the load ended."""
     lease_seconds: float = 0
     recently_changed: bool = False
     began: float = field(default_factory=time.perf_counter)
-    renewed: float = field(default_factory=time.monotonic)
+    renew_after: float = field(init=False)
+    """The duration of the load, in seconds, at which its lease is renewed next."""
     awaits: list[str] = field(default_factory=list)
     """Keys that this load's loader is waiting for, to detect deadlocks."""
     is_orphaned: bool = False
@@ -83,6 +88,9 @@ class Load:
     in_outage: bool = False
     """Whether neither the load's caller nor any that joined it has reached a node."""
 
+    def __post_init__(self) -> None:
+        self.renew_after = min(FIRST_RENEWAL_SECONDS, self.lease_seconds / RENEWALS_PER_LEASE)
+
     def seconds(self, clock: Callable[[], float] = time.perf_counter) -> float:
         """Returns the duration of the load so far, in seconds.
 
@@ -90,9 +98,21 @@ class Load:
         """
         return clock() - self.began
 
-    def __del__(self) -> None:
+    def take_renewal(self) -> bool:
+        """Returns whether the lease is due for renewal, and if so schedules the next one."""
+        age, longest = self.seconds(), self.lease_seconds / RENEWALS_PER_LEASE
+        if not self.token or age < self.renew_after:
+            return False
+        self.renew_after = age + min(self.renew_after, longest)
+        return True
+
+    def abandon(self) -> None:
+        """Gives the load up unless it has ended. Thread-safe."""
         if not self.done.done():
             self.lost(self.key, self.token, self.done)
+
+    def __del__(self) -> None:
+        self.abandon()
 
 
 @dataclass(slots=True)

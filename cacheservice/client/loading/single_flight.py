@@ -23,6 +23,7 @@ from cacheservice.client.loading.circuit_breaker import NO_CACHE, CacheBreaker
 from cacheservice.client.loading.leases import LeaseKeeper, describe_error
 from cacheservice.client.loading.load import (
     ENCLOSING,
+    RENEWALS_PER_LEASE,
     Acquired,
     CachingOptions,
     Load,
@@ -56,15 +57,15 @@ FIRST_PAUSE_SECONDS = 0.02
 LONGEST_PAUSE_SECONDS = 0.5
 THROTTLED_BACKOFF_FACTOR = 4
 """Factor by which polling slows down while loads are throttled, when very many callers may wait."""
-RENEWALS_PER_LEASE = 3
-LONGEST_RENEWAL_PAUSE_SECONDS = 1.0
+RENEWAL_CHECK_SECONDS = 0.1
+"""Longest pause between two searches for leases that are due. A load may begin at any time."""
 THROTTLE_TIMEOUT_SECONDS = 10.0
 """How long a nested load, or a caller without `wait`, waits while nodes throttle loads.
 
 It must not exceed NESTED_WAIT_SECONDS, or nested loads would bypass the throttle.
 """
-LEASE_GRACE_SECONDS = 1.0
-"""How long a lease is kept for callers that have stopped waiting for it."""
+LEASE_GRACE_SECONDS = 0.5
+"""How long a lease is kept for callers that have stopped waiting for it. It is not renewed meanwhile."""
 NESTED_WAIT_SECONDS = 10.0
 """Maximum time for which a loader waits for another process's load, before it loads the value itself. The
 other process may be waiting for this one, which would be a deadlock."""
@@ -420,6 +421,8 @@ class SingleFlight:
     def _lost(self, key: str, token: bytes, done: asyncio.Future[LoadResult]) -> None:
         def abort() -> None:
             if not done.done():
+                if (load := self.in_flight.get(key)) is not None and load.done is done:
+                    self._end(load)
                 done.cancel()
                 self.release_lease(key, token)
 
@@ -449,25 +452,17 @@ class SingleFlight:
         """Renews the leases of all loads until there are none."""
         while (pause := self._renewal_pause()) is not None:
             if due := self._due():  # Loads that were taken over may be due at once.
-                await self._leases.renew(due)
+                self._leases.renew(due)
             await asyncio.sleep(pause)
 
     def _renewal_pause(self) -> float | None:
         lengths = [load.lease_seconds for load in self.in_flight.values() if load.token]
         if not lengths:
             return None
-        return min(LONGEST_RENEWAL_PAUSE_SECONDS, min(lengths) / RENEWALS_PER_LEASE)
+        return min(RENEWAL_CHECK_SECONDS, min(lengths) / RENEWALS_PER_LEASE)
 
     def _due(self) -> list[tuple[str, bytes]]:
-        now = time.monotonic()
-        due = [
-            load
-            for load in self.in_flight.values()
-            if load.token and now - load.renewed >= load.lease_seconds / (RENEWALS_PER_LEASE + 1)
-        ]
-        for load in due:
-            load.renewed = now
-        return [(load.key, load.token) for load in due]
+        return [(load.key, load.token) for load in self.in_flight.values() if load.take_renewal()]
 
     async def _poll_remote(self, key: str, seconds: float) -> LeasedRead:
         """Waits until another process has loaded the key, or until the time is up.

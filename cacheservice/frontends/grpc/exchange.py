@@ -33,6 +33,7 @@ from cacheservice.server.codecs.decode import (
     identify_rows,
     is_nearest,
     lease_wait_ms,
+    wanted_lease,
 )
 from cacheservice.server.codecs.exchange import (
     ReceiveLimit,
@@ -146,7 +147,7 @@ class Exchange:
     def _get(self, batch_id: int, request: pb.ExchangeRequest, session: Session) -> MaybePending:
         get = request.get
         keys = codec.keys(get.keys)
-        lease: bool = get.HasField("lease")
+        lease = wanted_lease(get)
         reads = self._gateway.get_many(
             session.caller,
             keys.keys,

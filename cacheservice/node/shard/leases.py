@@ -16,6 +16,7 @@ from random import Random
 from typing import Final
 
 from cacheservice.clock import Clock
+from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.namespace import namespace_of
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import Lease, LeaseState, LoadFailure
@@ -134,12 +135,20 @@ class Leases:
         return len(self._held)
 
     def take(
-        self, key: str, next_version: Callable[[], int], lease_ms: int, limit: LoadLimit | None = None
+        self,
+        key: str,
+        next_version: Callable[[], int],
+        lease_ms: int,
+        limit: LoadLimit | None = None,
+        short_first: bool = False,
     ) -> Lease | LoadFailure | None:
         """Grants the lease; returns None if another caller has it.
 
         Returns a LoadFailure if nobody may load the value yet, for example because of `limit`. `next_version`
         returns a version above all that were ever written here.
+
+        With `short_first`, the lease is short until it is renewed, unless the previous one has just expired.
+        A loader that keeps its process from renewing thus causes one more load, and not one each second.
         """
         now = self._clock.now_ms()
         held = self._held.get(key)
@@ -160,7 +169,9 @@ class Leases:
             self.stats.failed += 1
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
         token = next_version().to_bytes(_TOKEN_VERSION_BYTES) + random.to_bytes(_TOKEN_RANDOM_BITS // 8)
-        self._put(key, _ActiveLease(token, now + lease_ms, began, earlier))
+        is_short = short_first and (held is None or held.until + lease_ms < now)
+        first_ms = min(lease_ms, SHORT_LEASE_MS) if is_short else lease_ms
+        self._put(key, _ActiveLease(token, now + first_ms, began, earlier))
         self._delayed.remove(key)
         self.stats.granted += 1
         return Lease(token, lease_ms)
@@ -171,9 +182,10 @@ class Leases:
 
     def age_ms(self, key: str, lease_ms: int) -> int:
         """Returns the time since the key's lease of `lease_ms` was granted or renewed; 0 if none is valid."""
-        held = self._held.get(key)
-        left_ms = 0 if held is None else held.until - self._clock.now_ms()
-        return max(1, lease_ms - left_ms) if left_ms > 0 else 0
+        held, now = self._held.get(key), self._clock.now_ms()
+        if held is None or held.until <= now:
+            return 0
+        return max(1, now - max(held.until - lease_ms, held.began[0]))  # The lease may be a short one.
 
     def began(self, key: str, token: bytes, default: int) -> int:
         """Returns a time before the token's load began; without a token, before any load of the key did."""
@@ -240,11 +252,11 @@ class Leases:
         if state is not None and state.tokens:
             token, until = state.tokens[0], self._clock.now_ms() + state.left_ms
             began = tuple([self.began(key, each, self._first_seen(each)) for each in state.tokens])
-            copy = _ActiveLease(
-                token, until, began, state.tokens[1:], held.ended if held else None, state.version
-            )
+            copy = _ActiveLease(token, until, began, state.tokens[1:], None, state.version)
             is_newer = held is None or held.copied_at < state.version
             if is_newer and copy.since > max(version, self._ended.rows.get(key, 0)):
+                if held is not None and held.ended is not None:
+                    held.ended.set()  # The lease may now end sooner than its waiters expect.
                 self._put(key, copy)
         elif held is not None and (version if state is None else state.version) >= held.since:
             self._end(key)
@@ -265,14 +277,16 @@ class Leases:
     def release(self, key: str, token: bytes, error: str, retry_ms: int) -> bool:
         """Ends the lease, because the load failed with `error`, or was given up if `error` is empty.
 
-        Returns False if the token does not hold the lease any more.
+        Returns False if the token does not hold the lease any more. Earlier tokens may still store a value.
         """
-        held = self._held.get(key)
+        held, now = self._held.get(key), self._clock.now_ms()
         if held is None or held.token != token:
             return False
         if error:
-            self._record_failure(key, error, self._clock.now_ms(), retry_ms)
+            self._record_failure(key, error, now, retry_ms)
         self._end(key)
+        if held.earlier:
+            self._put(key, _ActiveLease(held.earlier[0], now, held.began[1:], held.earlier[1:]))
         return True
 
     def refuse(self, key: str, token: bytes) -> None:

@@ -41,6 +41,7 @@ from cacheservice.node.counters import added, format_integer
 from cacheservice.node.operations import (
     ABSENCE,
     CHECK,
+    SHORT_FIRST,
     TO_LOAD,
     Change,
     CollectionOutcome,
@@ -254,7 +255,7 @@ class Shard:
         keys: list[str],
         *,
         values_only: bool = False,
-        lease: bool = False,
+        lease: int = 0,
         keep_compressed: bool = False,
     ) -> Reads:
         """Reads the keys like `get` and returns columns, with as many values as fit into one response.
@@ -287,9 +288,7 @@ class Shard:
                     reads.outcomes[row], reads.errors[row], found[row] = 0, error, None
                     continue
                 packed = None
-            reads.outcomes[row], usable, granted = self._classify(
-                keys[row], packed, now, wanted=TO_LOAD if lease else 0
-            )
+            reads.outcomes[row], usable, granted = self._classify(keys[row], packed, now, wanted=lease)
             if usable is None:
                 reads.values[row], found[row] = b"", None
             if isinstance(granted, LoadFailure):
@@ -523,8 +522,8 @@ class Shard:
         is_unsettled = self.settling.window_end(key, (), now) is not None
         if is_early and is_unsettled:
             return None  # The new entry would not outlive the window.
-        limit = self.load_limits.of(key) if wanted == TO_LOAD else None
-        lease = self.leases.take(key, self._versions.next, policy.lease_ms, limit)
+        limit = self.load_limits.of(key) if wanted & TO_LOAD else None
+        lease = self.leases.take(key, self._versions.next, policy.lease_ms, limit, wanted & SHORT_FIRST > 0)
         if is_unsettled and isinstance(lease, Lease):
             return Lease(lease.token, lease.lease_ms, recently_changed=True)
         if is_early:

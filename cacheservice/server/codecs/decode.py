@@ -20,6 +20,7 @@ from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.encoding import check_size
 from cacheservice.node.collections.stored import MAX_IDS_BYTES
 from cacheservice.node.operations import (
+    SHORT_FIRST,
     TO_COPY,
     TO_LOAD,
     Delete,
@@ -81,11 +82,12 @@ def get(request: pb.GetRequest) -> Get:
     return Get(key, request.known_version, nearest, wanted_lease(request))
 
 
-def wanted_lease(request: pb.GetRequest | pb.BatchGetRequest) -> int:
-    """Returns the kind of lease that a read requests: TO_LOAD, TO_COPY, or 0 for none."""
+def wanted_lease(request: pb.GetRequest | pb.BatchGetRequest | pb.GetColumns) -> int:
+    """Returns the `Get.lease` that a read requests."""
     if not request.HasField("lease"):
         return 0
-    return TO_COPY if request.lease.spares_origin else TO_LOAD
+    options = request.lease
+    return (TO_COPY if options.spares_origin else TO_LOAD) | (SHORT_FIRST if options.short_first else 0)
 
 
 def lease_wait_ms(request: pb.GetRequest | pb.BatchGetRequest | pb.GetColumns) -> int:

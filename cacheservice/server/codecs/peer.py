@@ -9,6 +9,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from cacheservice.errors import InvalidArgument
 from cacheservice.names import DATABASE_0_TAG
 from cacheservice.node.operations import (
+    SHORT_FIRST,
     TO_COPY,
     Delete,
     DeleteOutcome,
@@ -75,8 +76,10 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                 get.read_preference = cache_pb2.READ_PREFERENCE_NEAREST
             if operation.lease:
                 get.lease.SetInParent()
-                if operation.lease == TO_COPY:
+                if operation.lease & TO_COPY:
                     get.lease.spares_origin = True
+                if operation.lease & SHORT_FIRST:
+                    get.lease.short_first = True
         case Set():
             request = cache_pb2.SetRequest(
                 key=operation.key,

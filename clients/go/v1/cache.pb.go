@@ -468,7 +468,11 @@ type LeaseOptions struct {
 	WaitMs uint32 `protobuf:"varint,1,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// True: the value will not be loaded from its origin but comes from elsewhere, as in an import. The
 	// namespace's max_loads_per_second does not apply then.
-	SparesOrigin  bool `protobuf:"varint,2,opt,name=spares_origin,json=sparesOrigin,proto3" json:"spares_origin,omitempty"`
+	SparesOrigin bool `protobuf:"varint,2,opt,name=spares_origin,json=sparesOrigin,proto3" json:"spares_origin,omitempty"`
+	// True: the lease lasts at most 1,000 milliseconds until its first renewal, so that others do not wait long if the
+	// response is lost. Renew it 250 and 500 milliseconds after the response. Ignored if the key's previous lease has
+	// expired within the last lease_ms: its holder may still be loading, and the next one may be unable to renew too.
+	ShortFirst    bool `protobuf:"varint,3,opt,name=short_first,json=shortFirst,proto3" json:"short_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -513,6 +517,13 @@ func (x *LeaseOptions) GetWaitMs() uint32 {
 func (x *LeaseOptions) GetSparesOrigin() bool {
 	if x != nil {
 		return x.SparesOrigin
+	}
+	return false
+}
+
+func (x *LeaseOptions) GetShortFirst() bool {
+	if x != nil {
+		return x.ShortFirst
 	}
 	return false
 }
@@ -675,8 +686,9 @@ type GetResponse struct {
 	// ReleaseLease. On a HIT, the entry is due for an early refresh. Empty on a MISS that requested the lease:
 	// another caller holds it, unless load_failure is set.
 	LeaseToken []byte `protobuf:"bytes,6,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// With a lease_token: milliseconds until another caller may be given the lease, unless RenewLeases is called.
-	// A Set that comes later still stores, if nobody wrote, removed or invalidated the key meanwhile.
+	// With a lease_token: milliseconds until another caller may be given the lease, unless RenewLeases is called;
+	// but see LeaseOptions.short_first. A Set that comes later still stores, if nobody wrote, removed or invalidated
+	// the key meanwhile.
 	LeaseMs uint32 `protobuf:"varint,10,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
 	// With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a
 	// database replica may still have the old value. The loaded value is cached only until that time ends.
@@ -5508,10 +5520,12 @@ var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"L\n" +
+	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"m\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
-	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\"d\n" +
+	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
+	"\vshort_first\x18\x03 \x01(\bR\n" +
+	"shortFirst\"d\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +

@@ -22,7 +22,7 @@ export interface LeasedRead {
   failure?: pb.LoadFailure;
 }
 
-/** The right to load a key's value. It ends after `leaseMs` unless it is renewed. */
+/** The right to load a key's value. It lasts at most a second at first, and `leaseMs` from each renewal. */
 export interface Lease {
   token: Buffer;
   leaseMs: number;

@@ -20,6 +20,8 @@ const MAX_RETRY_DELAY_MS = 250;
 const MAX_THROTTLED_MS = 10_000;
 /** With this many loads in progress, stale values are returned without a refresh. */
 const MAX_LOADS_FOR_REFRESH = 1000;
+/** A quarter of a short lease. Faster loads send no renewal. */
+const FIRST_RENEWAL_MS = 250;
 const MAX_ERROR_BYTES = 1024;
 
 /**
@@ -172,7 +174,7 @@ export class Loads {
   async #longPoll(key: string, scope: Scope): Promise<LeasedRead> {
     const response = await this.router.unary<pb.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
       const waitMs = Math.max(0, Math.min(MAX_POLL_MS, (rest[1].deadline - Date.now()) >> 1));
-      stub.get(pb.GetRequest.create({ key, lease: { waitMs } }), ...rest);
+      stub.get(pb.GetRequest.create({ key, lease: { waitMs, shortFirst: true } }), ...rest);
     });
     const { outcome, value, loadFailure: failure, leaseToken: token, leaseMs, recentlyChanged } = response;
     const lease = token.length ? { token, leaseMs, recentlyChanged } : undefined;
@@ -197,19 +199,31 @@ export class Loads {
 
   #start<T>(job: Job<T>, lease: Lease | undefined): Promise<Shared> {
     const { key } = job;
-    const renew = (leaseToken: Buffer) =>
-      this.router
-        .operation(key, { renew: { key, leaseToken } }, Effect.None)
-        .catch((cause) => this.#report("a lease was not renewed", cause));
-    const renewals = lease && setInterval(renew, lease.leaseMs / 3, lease.token);
+    const stopRenewing = lease && this.#keepRenewing(key, lease);
     const load = this.#load(job, lease).finally(() => {
-      clearInterval(renewals);
+      stopRenewing?.();
       this.#running.delete(load);
       if (this.#latest.get(key) === load) this.#latest.delete(key);
     });
     this.#running.add(load);
     this.#latest.set(key, load);
     return load;
+  }
+
+  /** The pauses double, so a short lease survives the loss of the first renewal. Returns a function that stops. */
+  #keepRenewing(key: string, { token: leaseToken, leaseMs }: Lease): () => void {
+    let timer: NodeJS.Timeout;
+    const schedule = (ageMs: number) => {
+      const pauseMs = Math.min(ageMs || FIRST_RENEWAL_MS, leaseMs / 3);
+      timer = setTimeout(() => {
+        schedule(ageMs + pauseMs);
+        this.router
+          .operation(key, { renew: { key, leaseToken } }, Effect.None)
+          .catch((cause) => this.#report("a lease was not renewed", cause));
+      }, pauseMs);
+    };
+    schedule(0);
+    return () => clearTimeout(timer);
   }
 
   async #load<T>(job: Job<T>, lease: Lease | undefined): Promise<Shared> {

@@ -9,7 +9,18 @@ from itertools import permutations
 import pytest
 
 from cacheservice.errors import InvalidArgument, NotReady
-from cacheservice.node.operations import Delete, Get, GetResult, Operation, Release, Renew, RenewResult, Set
+from cacheservice.node.operations import (
+    SHORT_FIRST,
+    TO_LOAD,
+    Delete,
+    Get,
+    GetResult,
+    Operation,
+    Release,
+    Renew,
+    RenewResult,
+    Set,
+)
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.tasks import resolve
@@ -82,6 +93,29 @@ async def test_a_renewal_counts_after_a_failover_until_it_expires(cluster: Clust
     cluster.crash("n2")
     for is_free in (False, True):
         await asyncio.sleep(2)
+        assert bool((await cluster.read("n1", KEY, lease=True)).lease) == is_free
+
+
+@pytest.mark.parametrize("waiter", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("holder", ["n1", "n2"])
+async def test_a_waiter_inherits_a_short_lease_when_it_expires(
+    cluster: Cluster, holder: str, waiter: str
+) -> None:
+    now, lease = asyncio.get_running_loop().time, TO_LOAD | SHORT_FIRST
+    assert (await resolve(cluster.nodes[holder].coordinator.get_many([KEY], TIMEOUT_MS, lease=lease))).leases
+    began = now()
+    reads = await resolve(
+        cluster.nodes[waiter].coordinator.get_many([KEY], 9_000, lease=lease, wait_ms=8_000)
+    )
+    assert reads.leases
+    assert 0.99 <= now() - began <= 1.26
+
+
+async def test_a_short_lease_stays_short_after_a_failover(cluster: Cluster) -> None:
+    assert (await cluster.read("n1", KEY, lease=TO_LOAD | SHORT_FIRST)).lease
+    cluster.crash("n2")
+    for is_free in (False, True):
+        await asyncio.sleep(0.6)
         assert bool((await cluster.read("n1", KEY, lease=True)).lease) == is_free
 
 

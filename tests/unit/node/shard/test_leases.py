@@ -7,7 +7,10 @@ from random import Random
 import pytest
 
 from cacheservice.clock import ManualClock
+from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.node.operations import (
+    SHORT_FIRST,
+    TO_LOAD,
     Get,
     GetOutcome,
     Lease,
@@ -18,6 +21,7 @@ from cacheservice.node.operations import (
     RenewResult,
 )
 from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Leases
+from cacheservice.node.shard.namespaces import NamespacePolicy
 from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
 
 
@@ -36,6 +40,49 @@ def test_one_caller_is_given_the_lease_and_its_fill_is_for_all(at: Fixture) -> N
     assert at.set(b"loaded", lease_token=first.lease.token).stored
     assert (at.read().outcome, at.read().value, at.read().lease) == (GetOutcome.HIT, b"loaded", None)
     assert at.shard.leases.held == 0
+
+
+def take_short(at: Fixture) -> bytes:
+    lease = at.shard.get(Get("a", lease=TO_LOAD | SHORT_FIRST)).lease
+    assert lease is not None
+    return lease.token
+
+
+def lasts(at: Fixture, ms: int) -> bool:
+    """Whether the lease expires after exactly `ms`. Lets that time pass."""
+    at.clock.advance(ms - 1)
+    is_held = at.shard.leases.end_of("a") is not None
+    at.clock.advance(1)
+    return is_held and at.shard.leases.end_of("a") is None
+
+
+def test_a_short_lease_is_long_once_it_is_renewed(at: Fixture) -> None:
+    token = take_short(at)
+    assert lasts(at, SHORT_LEASE_MS)
+    assert at.do(Renew("a", token)) == RenewResult(True)
+    assert lasts(at, LEASE_MS)
+
+
+def test_a_short_lease_is_no_longer_than_the_namespace_allows() -> None:
+    at = Fixture(NamespacePolicy(lease_ms=300))
+    take_short(at)
+    assert lasts(at, 300)
+
+
+def test_a_holder_that_cannot_renew_causes_one_more_load_and_keeps_its_value(at: Fixture) -> None:
+    blocked = take_short(at)
+    at.clock.advance(SHORT_LEASE_MS)
+    take_short(at)
+    assert lasts(at, LEASE_MS)
+    at.release(take_short(at))
+    assert at.set(lease_token=blocked).stored
+
+
+def test_a_lease_that_expired_long_ago_leaves_the_next_one_short(at: Fixture) -> None:
+    take_short(at)
+    at.clock.advance(SHORT_LEASE_MS + LEASE_MS + 1)
+    take_short(at)
+    assert lasts(at, SHORT_LEASE_MS)
 
 
 def test_a_plain_read_neither_takes_nor_sees_the_lease(at: Fixture) -> None:

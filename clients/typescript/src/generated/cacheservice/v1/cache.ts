@@ -79,6 +79,7 @@ export enum TouchOutcome {
 export interface LeaseOptions {
   waitMs: number;
   sparesOrigin: boolean;
+  shortFirst: boolean;
 }
 
 export interface LoadFailure {
@@ -514,7 +515,7 @@ export interface ExportResponse {
 }
 
 function createBaseLeaseOptions(): LeaseOptions {
-  return { waitMs: 0, sparesOrigin: false };
+  return { waitMs: 0, sparesOrigin: false, shortFirst: false };
 }
 
 export const LeaseOptions: MessageFns<LeaseOptions> = {
@@ -524,6 +525,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.sparesOrigin !== false) {
       writer.uint32(16).bool(message.sparesOrigin);
+    }
+    if (message.shortFirst !== false) {
+      writer.uint32(24).bool(message.shortFirst);
     }
     return writer;
   },
@@ -557,6 +561,14 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.sparesOrigin = reader.bool();
             continue;
           }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.shortFirst = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -576,6 +588,7 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     const message = createBaseLeaseOptions();
     message.waitMs = object.waitMs ?? 0;
     message.sparesOrigin = object.sparesOrigin ?? false;
+    message.shortFirst = object.shortFirst ?? false;
     return message;
   },
 };
