@@ -202,6 +202,27 @@ def test_an_interrupted_write_does_not_follow_a_later_one(cache: SyncClient) -> 
     gc.collect()
 
 
+@interrupts
+def test_an_interrupted_load_keeps_no_lease_although_its_traceback_lives_on(cache: SyncClient) -> None:
+    kept: dict[str, Alarm] = {}
+
+    def load() -> None:
+        key = f"lone:load:{len(kept)}"
+        try:
+            cache.get_or_load(key, str.encode)
+        except Alarm as alarm:
+            kept[key] = alarm
+
+    cache.invalidate_prefix("lone:load:")
+    for _ in at_each_line(load, ring, step=3):
+        pass
+    assert len(kept) > 50
+    for key in kept:
+        assert cache.get_or_load(key, str.encode, wait=30) == key.encode()
+    kept.clear()
+    gc.collect()
+
+
 def fork() -> None:
     if not (child := os.fork()):
         os._exit(0)

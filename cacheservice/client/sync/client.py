@@ -320,7 +320,7 @@ class SyncClient(Generic[Value]):
             wanted, seconds = checked_keys(keys), checked_wait(wait)
             span.set_key_count(len(wanted))
             for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
-                found |= sync_read_through.get(self._step, self._plan(part), load, options, seconds)
+                found |= sync_read_through.get(self._step, partial(self._plan, part), load, options, seconds)
             return {key: value for key, value in found.items() if value is not None}
 
     def warm(
@@ -405,13 +405,18 @@ class SyncClient(Generic[Value]):
             key = checked_key(key)
             for queue in self._unsaved.queues_with(key):
                 queue.flush()  # An older queued value must not reach the origin after this write.
-            load = self._run(lambda cache: cache.read_through.begin_write(key, value, cache))
+            owned = sync_read_through.OwnedLoads()
             try:
-                call_sync(writer, key, value)
+                load = self._run(lambda cache: owned.begin_write(cache.read_through, key, value, cache))
+                try:
+                    call_sync(writer, key, value)
+                except BaseException:
+                    self._run(lambda cache: cache.read_through.abort_write(load, key, cache))
+                    raise
+                self._run(lambda cache: cache.read_through.end_write(load, key, value, options, cache))
             except BaseException:
-                self._run(lambda cache: cache.read_through.abort_write(load, key, cache))
+                owned.give_up()
                 raise
-            self._run(lambda cache: cache.read_through.end_write(load, key, value, options, cache))
 
     def write_behind(
         self,
@@ -585,16 +590,16 @@ class SyncClient(Generic[Value]):
     ) -> Any:
         with self._telemetry.load_span("get_or_load"):
             load = partial(self._load_saved, lambda _: {key: self._call_loader(call)})
-            return sync_read_through.get(self._step, self._plan([key]), load, options, wait)[key]
+            return sync_read_through.get(self._step, partial(self._plan, [key]), load, options, wait)[key]
 
-    def _plan(self, keys: builtins.list[str]) -> LoadPlan:
+    def _plan(self, keys: builtins.list[str], owned: sync_read_through.OwnedLoads) -> LoadPlan:
         """Reads the keys. The background thread keeps track of loads, and also detects recursive ones."""
         if self._needs_background() or (
             ENCLOSING.get() and any(load.key in keys for load in enclosing_loads())
         ):
-            return self._step(lambda steps: steps.begin(keys))
+            return self._step(lambda steps: owned.begin(steps, keys))
         return self._commands.plan(
-            keys, lambda rest, reads: self._step(lambda steps: steps.begin(rest, reads))
+            keys, lambda rest, reads: self._step(lambda steps: owned.begin(steps, rest, reads))
         )
 
     def _call_loader(self, loader: Callable[..., Any], *arguments: Any) -> Any:

@@ -26,7 +26,7 @@ from cacheservice.client.collections.list import ValueList
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import OnlyIf, SortedSet
 from cacheservice.client.loading.load import CachingOptions
-from cacheservice.client.loading.read_through import ReadThrough
+from cacheservice.client.loading.read_through import LoadPlan, ReadThrough
 from cacheservice.client.sync import read_through
 from cacheservice.client.sync.commands import BlockingCommands
 from cacheservice.client.sync.nodes import run_to_completion
@@ -92,8 +92,10 @@ class BlockingCalls(Generic[Value]):
         def load(_: object) -> dict[str, bytes | None]:
             return {key: encode(call_sync(loader, key))}
 
-        plan = self._step(lambda steps: steps.begin([key]))
-        loaded: bytes | None = read_through.get(self._step, plan, load, options, wait)[key]
+        def begin(owned: read_through.OwnedLoads) -> LoadPlan:
+            return self._step(lambda steps: owned.begin(steps, [key]))
+
+        loaded: bytes | None = read_through.get(self._step, begin, load, options, wait)[key]
         return loaded
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Value]:

@@ -7,8 +7,9 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Protocol
 
+from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading.load import CachingOptions, Load, running_loads
-from cacheservice.client.loading.read_through import LoadPlan, ReadThrough
+from cacheservice.client.loading.read_through import Deleter, LoadPlan, ReadThrough
 
 
 class Run(Protocol):
@@ -23,28 +24,74 @@ class Run(Protocol):
     ) -> Any: ...
 
 
+class OwnedLoads:
+    """The loads that one call of a thread has to run. The coroutines wrap those of ReadThrough.
+
+    An exception may end the call at any point. If its traceback is kept, the loads are not garbage collected,
+    and their leases would be renewed for ever. So the call must `give_up`.
+    """
+
+    def __init__(self) -> None:
+        self._loads: list[Load] = []
+        self._is_given_up = False
+
+    async def begin(
+        self, steps: ReadThrough, keys: list[str], reads: dict[str, LeasedRead] | None = None
+    ) -> LoadPlan:
+        plan = await steps.begin(keys, reads)
+        self._add([*plan.due, *plan.refreshes])
+        return plan
+
+    async def wait(self, steps: ReadThrough, plan: LoadPlan, seconds: float | None) -> list[Load]:
+        inherited = await steps.wait(plan, seconds)
+        self._add(inherited)
+        return inherited
+
+    async def begin_write(self, steps: ReadThrough, key: str, value: Any, cache: Deleter) -> Load | None:
+        load = await steps.begin_write(key, value, cache)
+        self._add([] if load is None else [load])
+        return load
+
+    def give_up(self) -> None:
+        """Abandons the loads that have not ended, and any that a step in flight still begins. Thread-safe."""
+        self._is_given_up = True
+        for load in self._loads:
+            load.abandon()
+
+    def _add(self, loads: list[Load]) -> None:
+        self._loads += loads
+        if self._is_given_up:
+            self.give_up()
+
+
 def get(
     run: Run,
-    plan: LoadPlan,
+    begin: Callable[[OwnedLoads], LoadPlan],
     loader: Callable[[list[str]], Mapping[str, Any]],
     options: CachingOptions,
     wait: float | None,
 ) -> dict[str, Any]:
-    """Returns the plan's cached values, and loads missing ones with `loader` in the calling thread.
+    """Returns the values that `begin` finds, and loads missing ones with `loader` in the calling thread.
 
     If a value is due for a refresh, one caller refreshes it before it returns; the others return the current
     value.
     """
-    _load(run, plan, [*plan.due, *plan.refreshes], loader, options)
-    if plan.awaited:
-        until = math.inf if wait is None else time.monotonic() + wait
+    owned = OwnedLoads()
+    try:
+        plan = begin(owned)
+        _load(run, plan, [*plan.due, *plan.refreshes], loader, options)
+        if plan.awaited:
+            until = math.inf if wait is None else time.monotonic() + wait
 
-        def left() -> float | None:
-            return None if wait is None else max(0.0, until - time.monotonic())
+            def left() -> float | None:
+                return None if wait is None else max(0.0, until - time.monotonic())
 
-        while plan.awaited:
-            inherited = run(lambda steps: steps.wait(plan, left()), is_wait=True)
-            _load(run, plan, inherited, loader, options)
+            while plan.awaited:
+                inherited = run(lambda steps: owned.wait(steps, plan, left()), is_wait=True)
+                _load(run, plan, inherited, loader, options)
+    except BaseException:
+        owned.give_up()
+        raise
     return plan.result()
 
 
