@@ -133,6 +133,7 @@ class Node:
         self.handoff = Handoff(
             node_id, shard, ownership, transfer, self._is_handoff_paused, self._on_progress
         )
+        self.flusher = self.invalidations.flusher
         self.listing = Listing(node_id, shard, self.sweeps, clock, ownership, agreement, self.handoff)
         self.exporter = Exporter(node_id, shard, clock, ownership, lambda: self.is_restoring)
         self.hot_replicas = HotReplicas(node_id, shard, ownership, transfer)
@@ -297,6 +298,7 @@ class Node:
             or self.reconciliation.is_pending
             or (self.regions is not None and self.regions.custody.has_backlog)
             or not ownership.configuration.members.isdisjoint(self.invalidations.sender.lacking())
+            or self.flusher.is_behind
             or (replicator.writes_in_flight and not ownership.is_serving())
             # The disk may lack fences from the time in which this node was excluded.
             or self.invalidations.is_syncing
@@ -310,6 +312,7 @@ class Node:
             self.reconciliation.has_gap,
             has_failing_disk=(is_failing or is_slow) and not self.reconciliation.is_pending,
             has_unsent=self.regions is not None and self.regions.has_unsent,
+            flushes=self.flusher.report(),
         )
 
     async def finish_writes(self, node_ids: Collection[str]) -> None:

@@ -254,6 +254,7 @@ class NodeServer:
             "status": self._status.run,
             "catching up": self._node.run_hinted_handoff,
             "handoff": self._node.handoff.run,
+            "flushes": self._node.flusher.run,
             "hot copies": self._node.hot_replicas.run,
             "topics": self._pubsub.topics.run,
             "snapshots": partial(self._snapshots.run, self._node),

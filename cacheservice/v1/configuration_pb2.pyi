@@ -311,6 +311,48 @@ class Holder(_message.Message):
 Global___Holder: _TypeAlias = Holder  # noqa: Y015
 
 @_typing.final
+class GradualFlush(_message.Message):
+    """A gradual flush of volatile entries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
+    OVER_MS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    ELAPSED_MS_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    kind: _builtins.int
+    """1 a tag, 2 a prefix; 3 and 4 the same from another region, which spares local namespaces."""
+    pattern: _builtins.str
+    """The tag or prefix."""
+    over_ms: _builtins.int
+    """Its duration; at least 1."""
+    version: _builtins.int
+    """The first_version of the term in which it began; 0 while it is only requested."""
+    elapsed_ms: _builtins.int
+    """Time since then. In a Configuration, up to the beginning of that term."""
+    request: _builtins.int
+    """Identifies the call that asked for it; 0 if there was none."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.int = ...,
+        pattern: _builtins.str = ...,
+        over_ms: _builtins.int = ...,
+        version: _builtins.int = ...,
+        elapsed_ms: _builtins.int = ...,
+        request: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elapsed_ms", b"elapsed_ms", "kind", b"kind", "over_ms", b"over_ms", "pattern", b"pattern", "request", b"request", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GradualFlush: _TypeAlias = GradualFlush  # noqa: Y015
+
+@_typing.final
 class Configuration(_message.Message):
     """The state of the cluster during one term."""
 
@@ -369,6 +411,7 @@ class Configuration(_message.Message):
     LOST_IN_FIELD_NUMBER: _builtins.int
     LISTED_SINCE_FIELD_NUMBER: _builtins.int
     HAS_UNSENT_FIELD_NUMBER: _builtins.int
+    FLUSHES_FIELD_NUMBER: _builtins.int
     COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
@@ -400,6 +443,10 @@ class Configuration(_message.Message):
     def placements(self) -> _containers.MessageMap[_builtins.int, Global___Placement]:
         """By guarantee: 0 volatile, 1 durable, 2 strict. Empty if the receiver knows this term."""
 
+    @_builtins.property
+    def flushes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GradualFlush]:
+        """The flushes that are in progress, or have ended in the last ten minutes; at most 64."""
+
     def __init__(
         self,
         *,
@@ -414,11 +461,12 @@ class Configuration(_message.Message):
         lost_in: _builtins.int = ...,
         listed_since: _builtins.int = ...,
         has_unsent: _builtins.bool = ...,
+        flushes: _abc.Iterable[Global___GradualFlush] | None = ...,
         completions_lost_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "handoff", b"handoff", "has_unsent", b"has_unsent", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "has_unsent", b"has_unsent", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -509,6 +557,7 @@ class NodeStatus(_message.Message):
     LIFELINES_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     HAS_JOURNAL_GAP_FIELD_NUMBER: _builtins.int
+    FLUSHES_FIELD_NUMBER: _builtins.int
     IS_CAUGHT_UP_FIELD_NUMBER: _builtins.int
     HANDED_OFF_FIELD_NUMBER: _builtins.int
     DROPPED_HINTS_FIELD_NUMBER: _builtins.int
@@ -577,6 +626,10 @@ class NodeStatus(_message.Message):
         """Its lifelines to the voters that have stopped or do not respond."""
 
     @_builtins.property
+    def flushes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GradualFlush]:
+        """The flushes that it has taken up, and those that it asks for."""
+
+    @_builtins.property
     def accused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes whose work keeps being late, possibly itself."""
 
@@ -596,6 +649,7 @@ class NodeStatus(_message.Message):
         lifelines: _abc.Iterable[Global___LifelineState] | None = ...,
         restored: _builtins.int = ...,
         has_journal_gap: _builtins.bool = ...,
+        flushes: _abc.Iterable[Global___GradualFlush] | None = ...,
         is_caught_up: _builtins.bool = ...,
         handed_off: _builtins.int = ...,
         dropped_hints: _builtins.bool = ...,
@@ -610,7 +664,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_unsent", b"has_unsent", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "flushes", b"flushes", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_unsent", b"has_unsent", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1460,6 +1460,7 @@ class Fence(_message.Message):
     SPARES_LOCAL_FIELD_NUMBER: _builtins.int
     SPARES_COPIED_FIELD_NUMBER: _builtins.int
     ONLY_VOLATILE_FIELD_NUMBER: _builtins.int
+    SPARES_VOLATILE_FIELD_NUMBER: _builtins.int
     tag: _builtins.str
     """Entries with this tag; all entries of Redis database 0 if it is empty."""
     prefix: _builtins.str
@@ -1474,6 +1475,8 @@ class Fence(_message.Message):
     """True, with a tag: it spares exactly the strict namespaces and those with journal = "write".
     spares_local is then set only for nodes that do not know this field.
     """
+    spares_volatile: _builtins.bool
+    """True: it covers only the strict namespaces and those with journal = "write"."""
     def __init__(
         self,
         *,
@@ -1483,10 +1486,11 @@ class Fence(_message.Message):
         spares_local: _builtins.bool = ...,
         spares_copied: _builtins.bool = ...,
         only_volatile: _builtins.bool = ...,
+        spares_volatile: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "prefix", b"prefix", "tag", b"tag"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "only_volatile", b"only_volatile", "prefix", b"prefix", "spares_copied", b"spares_copied", "spares_local", b"spares_local", "tag", b"tag", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "only_volatile", b"only_volatile", "prefix", b"prefix", "spares_copied", b"spares_copied", "spares_local", b"spares_local", "spares_volatile", b"spares_volatile", "tag", b"tag", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_covers: _TypeAlias = _typing.Literal["tag", "prefix"]  # noqa: Y015
     _WhichOneofArgType_covers: _TypeAlias = _typing.Literal["covers", b"covers"]  # noqa: Y015

@@ -171,6 +171,7 @@ class SimNode(DirectTransport):
         self.spawn(self.node.agreement.run())
         self.spawn(self.node.run_hinted_handoff())
         self.spawn(self.node.handoff.run())
+        self.spawn(self.node.flusher.run())
         self.spawn(self.node.hot_replicas.run())
         self.spawn(self._keep_dictionaries())
         if self.node.regions is not None:

@@ -59,6 +59,7 @@ LEFT_OUT = {
     "client/batching/abandoned.py",
     "node/cluster/availability.py",
     "node/cluster/configuration.py",
+    "node/cluster/flushes.py",
     "node/cluster/joining.py",
     "node/cluster/quorums.py",
     "node/cluster/succession.py",

@@ -581,6 +581,7 @@ class Agreement:
             or current.term == self._ended_term
             or (self._has_met_seeds and not current.volatile.majority_term)
             or (progress.has_unsent and not current.has_unsent)
+            or not all(flush.version for flush in progress.flushes)
             or place != self._place_in(current.target)
             or not current.members.isdisjoint(self.unreachable)
             or not current.members.isdisjoint(self.lateness.accused)

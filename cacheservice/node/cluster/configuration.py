@@ -13,6 +13,7 @@ from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 
 from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.ring import Ring, RingMember, shared_ring
 
 MIN_STRICT_COPIES = 3
@@ -43,6 +44,21 @@ class Seat(NamedTuple):
     """The term since which the node has been a member without interruption; 0 while it is excluded."""
     is_unsaved: bool = False
     """Whether the node could not save its vote for the term `joined`."""
+
+
+class Flush(NamedTuple):
+    """A gradual flush of the volatile entries with a tag or prefix; see flushes.py."""
+
+    kind: FenceKind
+    """One of the keys of FLUSHED_KINDS."""
+    pattern: str
+    over_ms: int
+    version: int = 0
+    """The `first_version` of the term in which it began; 0 while it is only requested."""
+    elapsed_ms: int = 0
+    """Time since then. In a configuration, up to the beginning of that configuration's term."""
+    request: int = 0
+    """Identifies the call that asked for it, so that it begins only once; 0 if there was none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +195,8 @@ class Configuration:
     """Whether a node is excluded, or has returned and waits for its hints."""
     completions_lost_ms: int = 0
     """Completion records that are older than their retention period minus this time may be missing."""
+    flushes: tuple[Flush, ...] = ()
+    """The gradual flushes that are in progress, or have recently ended."""
     lost_in: int = 0
     """The latest term in which lost entries were given up, or all nodes had restarted; 0 if there is none."""
     listed_since: int = 0
@@ -355,6 +373,8 @@ class Progress(NamedTuple):
     """Whether the node asks to be excluded: its journal fails or is slow, and it has nothing to offer."""
     has_unsent: bool = False
     """Whether the node holds changes that should have left the cluster by now."""
+    flushes: tuple[Flush, ...] = ()
+    """The flushes that the node has taken up, as far as they are now, and those that it asks for."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,7 @@ from cacheservice.node.cluster.configuration import (
     Voters,
     copies_in,
 )
+from cacheservice.node.cluster.flushes import next_flushes
 from cacheservice.node.cluster.quorums import QUORUMS, Quorum, Tally
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.ring import RingMember, shared_ring
@@ -198,6 +199,8 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
         }
         return each.seats, each.handoff, each.is_moving, each.is_lagging, each.has_unsent, quorums
 
+    if any(flush.version == after.first_version for flush in after.flushes):
+        return False
     return outline(before) == outline(after)
 
 
@@ -265,6 +268,7 @@ class _Succession:
             seats=seats,
             target=target,
             placements=live,
+            flushes=next_flushes(last, self._present.values(), self._first_version),
             completions_lost_ms=max(each.completions_lost_ms for each in self._present.values()),
             lost_in=term if is_restored else last.lost_in,
         )

@@ -18,24 +18,29 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.shard.tombstones import FENCE_BYTES, Applied, Fence, Fences, fence_bytes
+from cacheservice.node.shard.tombstones import FENCE_BYTES, FLUSHED_KINDS, Applied, Fence, Fences, fence_bytes
 
 FENCES_PER_REQUEST = 1_000
 RELAYED_FENCES = 16_000
 """Most recent fences that are relayed when a member is lost. A node relays each fence only once."""
 
 
+def _travels(fence: Fence) -> bool:
+    """The end of a gradual flush does not: the other side of a partition would lose its entries at once."""
+    return fence.kind not in FLUSHED_KINDS.values()
+
+
 class _Backlog:
     """The fences that one process may lack, the oldest first."""
 
     def __init__(self, fences: Iterable[Fence]) -> None:
-        self.fences = dict.fromkeys(fences)
+        self.fences = dict.fromkeys(filter(_travels, fences))
         self.due = len(self.fences)
         """The process has caught up once this many have been delivered."""
         self.size = sum(map(fence_bytes, self.fences))
 
     def extend(self, fences: Iterable[Fence]) -> None:
-        new = dict.fromkeys(fence for fence in fences if fence not in self.fences)
+        new = dict.fromkeys(fence for fence in fences if _travels(fence) and fence not in self.fences)
         self.fences.update(new)
         self.size += sum(map(fence_bytes, new))
 

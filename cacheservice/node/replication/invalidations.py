@@ -27,17 +27,19 @@ from cacheservice.errors import (
     NotReady,
 )
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS, Agreement
-from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.replication.fence_sender import FenceSender
+from cacheservice.node.replication.flusher import Flusher
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import (
     FENCE_MS,
+    FLUSHED_KINDS,
     Applied,
     Fence,
     FenceKind,
@@ -52,6 +54,7 @@ MAX_SYNC_MS = 10_000
 """Limits the wait for the disk after a peer has sent fences. Normally, that peer times out first."""
 CONCURRENT_SWEEPS = 32
 """Sweeps that one request runs at a time. Each takes turns of the event loop, which are slow under load."""
+_DURABLE_KINDS = {FenceKind.TAG: FenceKind.DURABLE_TAG, FenceKind.PREFIX: FenceKind.DURABLE_PREFIX}
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +109,7 @@ class Invalidations:
         forward_timeout_ms: int,
     ) -> None:
         self.sender = sender
+        self.flusher = Flusher(shard, clock, ownership, agreement, self._remove)
         self.in_all_regions: (
             Callable[[FenceKind, list[str], int], Coroutine[Any, Any, InvalidationResult]] | None
         ) = None
@@ -139,6 +143,7 @@ class Invalidations:
             has_new_member=not before.keeps_members_of(current),
         )
         self.sender.term_began(before)
+        self.flusher.term_began()
 
     def _may_be_split(self) -> bool:
         """Whether other nodes may be serving separately. A majority expects that of the nodes it has lost."""
@@ -149,11 +154,14 @@ class Invalidations:
         """Repeats the invalidations from version `since` on, after this node's side has lost a partition.
 
         The winning side's versions may be higher, whichever write came first. Returns the new fences.
+        The configuration repeats gradual flushes.
         """
         repeated = [
             Fence(fence.kind, fence.pattern, self._ownership.first_version)
             for fence in self._shard.fences
-            if fence.version >= since and self._covered(fence) == {Guarantee.VOLATILE}
+            if fence.version >= since
+            and self._covered(fence) == {Guarantee.VOLATILE}
+            and fence.kind not in FLUSHED_KINDS.values()
         ]
         for fence in repeated:
             self.record(fence)
@@ -161,7 +169,7 @@ class Invalidations:
         return repeated
 
     def invalidate(
-        self, kind: FenceKind, patterns: str | Sequence[str], timeout_ms: int
+        self, kind: FenceKind, patterns: str | Sequence[str], timeout_ms: int, over_ms: int = 0
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Removes the entries with any of the tags or prefixes from all nodes.
 
@@ -169,18 +177,41 @@ class Invalidations:
         Like a write, it needs all members: raises Unavailable unless each has responded, or was excluded,
         within `timeout_ms`. Several patterns take as many calls between nodes as one.
         Raises NotOnDisk if the entries are removed, but a failing disk may still have journaled ones.
+
+        With `over_ms`, volatile entries go by a gradual flush, which has only begun when this returns. They
+        are not counted. Raises ResourceExhausted if there are too many such flushes.
         """
         patterns = [patterns] if isinstance(patterns, str) else list(patterns)
         prefixes = patterns if kind is FenceKind.PREFIX else [""]
         if self.in_all_regions is not None and any(map(self._shard.namespaces.region_modes, prefixes)):
             return self.in_all_regions(kind, patterns, self._clock.now_ms() + timeout_ms)
-        return self.invalidate_here(kind, patterns, timeout_ms)
+        return self.invalidate_here(kind, patterns, timeout_ms, over_ms)
 
     def invalidate_here(
-        self, kind: FenceKind, patterns: list[str], timeout_ms: int
+        self, kind: FenceKind, patterns: list[str], timeout_ms: int, over_ms: int = 0
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Like `invalidate`, but no other region learns of it."""
-        return self._invalidate(kind, patterns, timeout_ms, self._clock.now_ms() + timeout_ms)
+        deadline = self._clock.now_ms() + timeout_ms
+        if over_ms:
+            return self._flush(kind, patterns, over_ms, timeout_ms, deadline)
+        return self._invalidate(kind, patterns, timeout_ms, deadline)
+
+    async def _flush(
+        self, kind: FenceKind, patterns: list[str], over_ms: int, timeout_ms: int, deadline: int
+    ) -> InvalidationResult:
+        """Begins a gradual flush of the volatile entries, and removes the others at once."""
+        gradual = [Fence(FLUSHED_KINDS[kind], pattern, 0) for pattern in dict.fromkeys(patterns)]
+        durable = [Fence(_DURABLE_KINDS[kind], pattern, 0) for pattern in patterns if kind in _DURABLE_KINDS]
+        with before_fence():  # As in `_invalidate`, a tag's volatile entries go even if others are away.
+            self._require_available(gradual)
+            self._require_available(durable if kind is FenceKind.PREFIX else [])
+        request = self._shard.random.randrange(1, 1 << 62)
+        if covering := list(filter(self._covered, gradual)):
+            flushes = [Flush(kind, fence.pattern, over_ms, request=request) for fence in covering]
+            await self.flusher.begin(flushes, deadline - timeout_ms // 10)
+        if any(map(self._covered, durable)):
+            return await self._invalidate(durable[0].kind, patterns, timeout_ms, deadline)
+        return InvalidationResult(0, tuple(self.recently_dead()))
 
     async def _invalidate(
         self, kind: FenceKind, patterns: list[str], timeout_ms: int, deadline: int

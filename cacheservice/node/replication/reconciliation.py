@@ -300,15 +300,20 @@ class Reconciliation:
 
     def _is_invalidated(self, key: str, ours: Entry | None, theirs: Entry, is_fork: bool) -> bool:
         """Whether a fence covers the offered entry, or one that is forgotten may have."""
-        fences, written = self._shard.fences, theirs.origin or theirs.version
-        if self._is_volatile(key):  # The other side's clock may be ahead of this side's fences.
-            age_ms = self._clock.now_ms() - _valid_at(theirs)
-            written = min(written, max(1, self._clock.wall_ms() - age_ms) << LOGICAL_BITS)
+        fences, written = self._shard.fences, self._written(key, theirs)
         forgotten = fences.forgotten_for(key, theirs.tags)
         is_next_version = ours is not None and theirs.origin == ours.version
         if not is_fork or is_next_version or forgotten < self._ownership.configuration.listed_since:
             forgotten = 0  # The other side has applied that fence, or the entry here has survived it.
         return max(fences.above(key, theirs.tags), forgotten) >= written
+
+    def _written(self, key: str, theirs: Entry) -> int:
+        """Returns the version of the offered contents, to be compared with this side's fences."""
+        written = theirs.origin or theirs.version
+        if self._is_volatile(key):  # The other side's clock may be ahead of this side's fences.
+            age_ms = self._clock.now_ms() - _valid_at(theirs)
+            written = min(written, max(1, self._clock.wall_ms() - age_ms) << LOGICAL_BITS)
+        return written
 
     def _confirm_missing(self, key: str) -> Change:
         shard = self._shard
@@ -321,8 +326,12 @@ class Reconciliation:
         """Stores the other side's entry under a new version, or deletes the key."""
         shard, now, version, stored = self._shard, self._clock.now_ms(), self._shard.next_version(), None
         if entry is not None and not entry.absent:
+            written = self._written(key, entry)
+            flush = shard.fences.flushed_by(key, entry.tags, written)
             # Each of the other side's holders offers the entry. The origin shows that it has been taken.
             entry.origin = entry.version if is_fork and entry.version < version else 0
+            if flush and not 0 < entry.origin < flush:
+                entry.origin = written  # It would escape the flush.
             entry.version = version
             with suppress(ResourceExhausted):
                 stored = shard.put(key, version, pack(entry))

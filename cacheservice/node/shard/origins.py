@@ -5,6 +5,9 @@ higher version, so the new entry keeps the version of its source as its origin, 
 That happens only while an announced fence covers the source. So a fence that arrives after its invalidation
 has failed spares the edits that were made since.
 
+A gradual flush needs no announcement. If an entry derives from a covered one although its own key's moment
+has passed, its origin is the flush's version, and it is removed at the end.
+
 The other side of a partition announces nothing, so all edits of volatile keys get an origin during one.
 """
 
@@ -118,11 +121,17 @@ class Origins:
     def inherit(self, key: str, entry: Entry, source: int, now: int) -> None:
         """Sets the origin of a new entry. `source` is the lowest origin that its write has read, or 0."""
         entry.origin = 0
+        flush = self._fences.flushed_by(key, entry.tags, source) if source else 0
         if source and (
-            (self._records_all(now) and self._namespaces.of(key).guarantee is Guarantee.VOLATILE)
+            flush
+            or (self._records_all(now) and self._namespaces.of(key).guarantee is Guarantee.VOLATILE)
             or self.announcements.cover(key, entry.tags, source, now)
         ):
-            origin = max(source, self._above_past_fences(key, entry, now))
+            floor = self._above_past_fences(key, entry, now)
+            if flush:
+                is_due = self._fences.above(key, entry.tags) >= flush - 1
+                floor = min(floor, flush if is_due else flush - 1)
+            origin = max(source, floor)
             entry.origin = origin if origin < entry.version else 0
 
     def _above_past_fences(self, key: str, entry: Entry, now: int) -> int:

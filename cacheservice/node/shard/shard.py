@@ -95,7 +95,7 @@ from cacheservice.node.shard.settling import Settling
 from cacheservice.node.shard.stats.hot_keys import HOT_MS, HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters
-from cacheservice.node.shard.tombstones import Fence, Fences, Tombstones
+from cacheservice.node.shard.tombstones import FLUSHED_KINDS, Fence, Fences, Tombstones
 from cacheservice.node.shard.unconfirmed import Unconfirmed
 from cacheservice.store import (
     VIEWED_BYTES,
@@ -476,11 +476,15 @@ class Shard:
 
     def sweep_key(self, key: str, now: int) -> None:
         """Removes an invalidated entry ahead of its sweep, so that no write derives from it."""
-        packed = self.store.peek(key, now) if self.running_sweeps else None
+        packed = self.store.peek(key, now) if self.running_sweeps or self.fences.ramps else None
         if packed is not None and self.fences.covers(key, packed):
             self.store.drop(key)
             self._part(key).stats.invalidated += 1
-            self.settling.changed(key)
+            is_ramped = self.fences.moment_of(key, packed) is not None
+            if is_ramped:  # No event for the whole pattern follows soon. See `discard` for the version.
+                self.changes.key_changed(key, version_of(packed) + 1)
+            if not is_ramped or self.settling.window_end(key, tags_of(packed), now) is not None:
+                self.settling.changed(key)
 
     def _read_collection(self, operation: ReadCollection, now: int) -> CollectionRead:
         if operation.others:
@@ -808,7 +812,7 @@ class Shard:
 
     def merge_many(self, changes: Sequence[Change], *, cold: bool = False) -> list[int]:
         """Applies the changes in order; see `merge`."""
-        now, has_fences = self._clock.now_ms(), len(self.fences) > 0
+        now, has_fences = self._clock.now_ms(), len(self.fences) > 0 or len(self.fences.ramps) > 0
         observed = -1
         versions: list[int] = []
         for change in changes:
@@ -1042,7 +1046,7 @@ class Shard:
         """
         is_new = self._versions.observe(fence.version) and self.fences.add(fence)
         self.origins.announcements.arrived(fence)
-        if is_new:
+        if is_new and fence.kind not in FLUSHED_KINDS.values():  # Its window opened when the flush began.
             self.settling.invalidated(fence)
         if is_new and self.journal is not None:
             self.journal.fenced(fence)

@@ -5,10 +5,12 @@ A tombstone stands for a single key, a fence for all entries with a tag or prefi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from itertools import islice
 from typing import NamedTuple, assert_never
+
+from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
 from cacheservice.names import is_in_database_0
@@ -164,10 +166,32 @@ class FenceKind(IntEnum):
     """Covers all keys except those of the other Redis databases. Its pattern is empty."""
     SHARED_DATABASE_0 = 8
     """The same from another region."""
+    FLUSHED_TAG = 9
+    """Ends a gradual flush, like the next three, and covers only volatile keys. Each node makes its own."""
+    FLUSHED_PREFIX = 10
+    FLUSHED_SHARED_TAG = 11
+    FLUSHED_SHARED_PREFIX = 12
+    DURABLE_TAG = 13
+    """Covers the keys that a gradual flush spares, like the next one: those that are not volatile."""
+    DURABLE_PREFIX = 14
 
 
 DATABASE_0_KINDS = (FenceKind.DATABASE_0, FenceKind.SHARED_DATABASE_0)
-_TAG_KINDS = (FenceKind.TAG, FenceKind.SHARED_TAG, FenceKind.VOLATILE_TAG)
+FLUSHED_KINDS = {
+    FenceKind.TAG: FenceKind.FLUSHED_TAG,
+    FenceKind.PREFIX: FenceKind.FLUSHED_PREFIX,
+    FenceKind.SHARED_TAG: FenceKind.FLUSHED_SHARED_TAG,
+    FenceKind.SHARED_PREFIX: FenceKind.FLUSHED_SHARED_PREFIX,
+}
+"""The kinds of invalidation that may be gradual, each with the kind of the fence that ends it."""
+_TAG_KINDS = (
+    FenceKind.TAG,
+    FenceKind.SHARED_TAG,
+    FenceKind.VOLATILE_TAG,
+    FenceKind.FLUSHED_TAG,
+    FenceKind.FLUSHED_SHARED_TAG,
+    FenceKind.DURABLE_TAG,
+)
 
 
 def plain_kind(kind: FenceKind) -> FenceKind:
@@ -186,8 +210,12 @@ def spares(kind: FenceKind, key: str, namespaces: Namespaces) -> bool:
         return policy.regions is RegionMode.LOCAL
     if kind is FenceKind.SHARED_DATABASE_0:
         return policy.regions is RegionMode.LOCAL or not is_in_database_0(key)
-    if kind is FenceKind.VOLATILE_TAG:
+    if kind is FenceKind.FLUSHED_SHARED_TAG or kind is FenceKind.FLUSHED_SHARED_PREFIX:
+        return policy.regions is RegionMode.LOCAL
+    if kind is FenceKind.VOLATILE_TAG or kind is FenceKind.FLUSHED_TAG or kind is FenceKind.FLUSHED_PREFIX:
         return policy.guarantee is not Guarantee.VOLATILE
+    if kind is FenceKind.DURABLE_TAG or kind is FenceKind.DURABLE_PREFIX:
+        return policy.guarantee is Guarantee.VOLATILE
     if kind is FenceKind.UNCOPIED:
         return policy.regions is not RegionMode.INVALIDATE
     assert_never(kind)
@@ -200,6 +228,20 @@ class Fence(NamedTuple):
     pattern: str
     """A tag, or a prefix of keys; the empty prefix covers all keys."""
     version: int
+
+
+class Ramp(NamedTuple):
+    """A gradual flush in progress: a fence that takes effect for each key at another moment."""
+
+    fence: Fence
+    began: int
+    """A reading of `Clock.now_ms`."""
+    over_ms: int
+
+
+def _moment(ramp: Ramp, key: str) -> int:
+    # The seed makes the moment independent of the key's place in the ring.
+    return ramp.began + 1 + xxh3_64_intdigest(key.encode("utf-8", "surrogatepass"), 1) % ramp.over_ms
 
 
 class Applied(NamedTuple):
@@ -246,6 +288,9 @@ class Fences:
         self._budgets = budgets or Budgets()
         self.keeps_all = False
         """Whether fences must not be dropped, because a restore in progress may bring invalidated entries."""
+        self.ramps: list[Ramp] = []
+        self.ramped_until = 0
+        """The moments up to this time have passed. `Flusher` sets it, and the ramps."""
         self._clock = clock
         self._table: BudgetedTable[tuple[FenceKind, str], tuple[int, int]] = BudgetedTable(
             self._budgets, "fences", MAX_FENCE_BYTES
@@ -277,12 +322,17 @@ class Fences:
         self._expire()
         return True
 
-    def above(self, key: str, tags: Iterable[str] = ()) -> int:
+    def above(self, key: str, tags: Sequence[str] = ()) -> int:
         """Returns the version up to which an entry with that key and these tags is invalid, or 0."""
+        highest = 0
+        for ramp in self.ramps:
+            if self._matches(ramp.fence, key, tags) and _moment(ramp, key) <= self.ramped_until:
+                # The version itself is the origin of the entries that last until the end; see `Origins`.
+                highest = max(highest, ramp.fence.version - 1)
         if not self._found:
-            return 0
+            return highest
         self._expire()
-        highest, key_length = 0, len(key)
+        key_length = len(key)
         for (length, kind), versions in self._groups.items():
             if length > key_length:
                 break
@@ -299,6 +349,28 @@ class Fences:
     def covers(self, key: str, packed: bytes) -> bool:
         """Whether the entry is invalid."""
         return self.above(key, tags_of(packed)) >= origin_of(packed)
+
+    def moment_of(self, key: str, packed: bytes) -> int | None:
+        """Returns the time from which a ramp makes the entry invalid; None if none does."""
+        origin = origin_of(packed)
+        earliest: int | None = None
+        for ramp in self.ramps:
+            if origin < ramp.fence.version and self._matches(ramp.fence, key, tags_of(packed)):
+                moment = _moment(ramp, key)
+                earliest = moment if earliest is None else min(earliest, moment)
+        return earliest
+
+    def flushed_by(self, key: str, tags: Sequence[str], origin: int) -> int:
+        """Returns the lowest version of the flushes in progress that will remove such an entry, or 0."""
+        lowest = 0
+        for ramp in self.ramps:
+            if origin <= ramp.fence.version and self._matches(ramp.fence, key, tags):
+                lowest = min(lowest or ramp.fence.version, ramp.fence.version)
+        return lowest
+
+    def _matches(self, fence: Fence, key: str, tags: Sequence[str]) -> bool:
+        is_match = fence.pattern in tags if fence.kind in _TAG_KINDS else key.startswith(fence.pattern)
+        return is_match and not spares(fence.kind, key, self._namespaces)
 
     def forgotten_for(self, key: str, tags: Sequence[str]) -> int:
         """Returns the highest version of a dropped fence that may have covered this key or its tags, or 0.

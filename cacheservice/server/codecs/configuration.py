@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.cluster.configuration import (
     MAX_FORKS,
     Configuration,
+    Flush,
     Lifeline,
     Message,
     Placement,
@@ -19,6 +20,7 @@ from cacheservice.node.cluster.configuration import (
     Vote,
 )
 from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.tombstones import FLUSHED_KINDS, FenceKind
 from cacheservice.ring import RingMember
 from cacheservice.v1 import configuration_pb2 as pb
 from cacheservice.v1 import peer_pb2
@@ -70,7 +72,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
         uncertain_ms=status.uncertain_ms,
         is_new=status.is_new,
         accused=sorted(status.accused),
-        **status.progress._asdict(),
+        **status.progress._asdict() | {"flushes": _flushes_to_proto(status.progress.flushes)},
     )
 
 
@@ -99,6 +101,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
             status.dropped_forked_keys,
             status.has_failing_disk,
             status.has_unsent,
+            flushes=_flushes(status.flushes),
         ),
         completions_lost_ms=status.completions_lost_ms,
         guarantees_digest=status.guarantees_digest,
@@ -131,6 +134,7 @@ def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
     return pb.Configuration(
         term=configuration.term,
         completions_lost_ms=configuration.completions_lost_ms,
+        flushes=_flushes_to_proto(configuration.flushes),
         lost_in=configuration.lost_in,
         listed_since=configuration.listed_since,
         has_unsent=configuration.has_unsent,
@@ -162,9 +166,23 @@ def _configuration(message: pb.Configuration) -> Configuration:
         message.is_moving,
         message.is_lagging,
         completions_lost_ms=message.completions_lost_ms,
+        flushes=_flushes(message.flushes),
         lost_in=message.lost_in,
         listed_since=message.listed_since,
         has_unsent=message.has_unsent,
+    )
+
+
+def _flushes_to_proto(flushes: Iterable[Flush]) -> list[pb.GradualFlush]:
+    return [pb.GradualFlush(**flush._asdict()) for flush in flushes]
+
+
+def _flushes(messages: Sequence[pb.GradualFlush]) -> tuple[Flush, ...]:
+    if not all(each.kind in FLUSHED_KINDS and each.over_ms for each in messages):
+        raise InvalidArgument.of("flushes", "of kind 1 to 4, and with a duration", "another")
+    return tuple(
+        Flush(FenceKind(each.kind), each.pattern, each.over_ms, each.version, each.elapsed_ms, each.request)
+        for each in messages
     )
 
 

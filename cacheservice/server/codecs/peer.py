@@ -59,6 +59,8 @@ _FENCE_FIELDS: Final[dict[FenceKind, tuple[str, ...]]] = {
     FenceKind.VOLATILE_TAG: ("tag", "spares_local", "only_volatile"),
     FenceKind.DATABASE_0: ("tag",),
     FenceKind.SHARED_DATABASE_0: ("tag", "spares_local"),
+    FenceKind.DURABLE_TAG: ("tag", "spares_volatile"),
+    FenceKind.DURABLE_PREFIX: ("prefix", "spares_volatile"),
 }
 """The field of the pattern, and the flags by field number. Older nodes refuse a new kind by its new field."""
 _FENCE_KINDS: Final = {(fields, kind in DATABASE_0_KINDS): kind for kind, fields in _FENCE_FIELDS.items()}

@@ -92,7 +92,7 @@ class Cluster:
             process=process,
             region_transport=self.region_transport,
         )
-        loops = node.agreement.run(), node.run_hinted_handoff(), node.handoff.run()
+        loops = node.agreement.run(), node.run_hinted_handoff(), node.handoff.run(), node.flusher.run()
         self._tasks[name] = [asyncio.create_task(each) for each in loops]
         if node.regions is not None:
             self._tasks[name].append(asyncio.create_task(node.regions.run()))

@@ -31,6 +31,12 @@ KINDS = {
     FenceKind.VOLATILE_TAG: (TAGS, ["a:1", "a:12", "b", "", "@db1:a"]),
     FenceKind.DATABASE_0: ([""], KEYS[:-1]),
     FenceKind.SHARED_DATABASE_0: ([""], ["a:1", "a:12"]),
+    FenceKind.FLUSHED_TAG: (TAGS, ["a:1", "a:12", "b", "", "@db1:a"]),
+    FenceKind.FLUSHED_PREFIX: (PREFIXES, ["a:1", "a:12", "b", "", "@db1:a"]),
+    FenceKind.FLUSHED_SHARED_TAG: (TAGS, ["a:1", "a:12", "@db1:a"]),
+    FenceKind.FLUSHED_SHARED_PREFIX: (PREFIXES, ["a:1", "a:12", "@db1:a"]),
+    FenceKind.DURABLE_TAG: (TAGS, [key for key in KEYS if key.startswith("ключ:")]),
+    FenceKind.DURABLE_PREFIX: (PREFIXES, [key for key in KEYS if key.startswith("ключ:")]),
 }
 """The patterns of each kind, and the keys in its scope."""
 FENCES = st.one_of(

@@ -1,0 +1,85 @@
+"""Decides which gradual flushes the next configuration carries. See replication/flusher.py for their effect.
+
+A flush begins with a term and gets its `first_version`, so it covers exactly the writes of earlier terms.
+Its progress is passed on from the members' monotonic clocks. So a node whose wall clock is wrong can join
+without ending it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+from cacheservice.clock import LOGICAL_BITS
+from cacheservice.node.cluster.configuration import Configuration, Flush, Status
+from cacheservice.node.shard.tombstones import FENCE_MS, FenceKind
+
+MAX_FLUSHES = 64
+MAX_PATTERN_BYTES = 16 * 1024
+"""With MAX_FLUSHES, limits the flushes in a configuration, including those that have recently ended."""
+MERGE_FLUSH_MS = 600_000
+
+
+def next_flushes(
+    last: Configuration, participants: Collection[Status], first_version: int, *, flushes_all: bool = False
+) -> tuple[Flush, ...]:
+    """Returns the flushes of the term that begins at `first_version`.
+
+    With `flushes_all`, a flush of all volatile keys begins, which takes MERGE_FLUSH_MS.
+    """
+    reported = [flush for status in participants for flush in status.progress.flushes]
+    flushes = list(_continued(last, reported, first_version))
+    requests = {flush.request for flush in last.flushes if flush.request}
+
+    def begun(flush: Flush) -> Flush:
+        return flush._replace(version=first_version, elapsed_ms=0)
+
+    owed = [flush for status in participants for flush in _lost(status, last)]
+    owed += [Flush(FenceKind.PREFIX, "", MERGE_FLUSH_MS)] if flushes_all else []
+    flushes += dict.fromkeys(begun(flush) for flush in owed if flush.request not in requests)
+    if not fits(flushes):  # One flush of everything stands for all. Members finish those that they know.
+        flushes = [Flush(FenceKind.PREFIX, "", max(flush.over_ms for flush in flushes), first_version)]
+    for request in dict.fromkeys(flush.request for flush in reported if not flush.version):
+        asked = dict.fromkeys(begun(each) for each in reported if each.request == request)
+        if all(each.request != request for each in flushes) and fits([*flushes, *asked]):
+            flushes += asked
+    return tuple(flushes)
+
+
+def fits(flushes: Sequence[Flush]) -> bool:
+    """Whether a configuration can carry all these flushes."""
+    size = sum(len(flush.pattern.encode()) for flush in flushes)
+    return len(flushes) <= MAX_FLUSHES and size <= MAX_PATTERN_BYTES
+
+
+def is_carried(flush: Flush) -> bool:
+    """Whether a node may still return with covered entries, and be brought up to date by hints alone."""
+    return flush.elapsed_ms < flush.over_ms + FENCE_MS
+
+
+def estimated(configuration: Configuration, wall_ms: int) -> list[Flush]:
+    """Returns the flushes as they are at that time of day, for when no running node knows better.
+
+    None has ended for long, because the nodes must still record its end.
+    """
+    passed_ms = max(0, wall_ms - (configuration.first_version >> LOGICAL_BITS))
+    return [
+        flush._replace(elapsed_ms=min(flush.elapsed_ms + passed_ms, flush.over_ms))
+        for flush in configuration.flushes
+    ]
+
+
+def _continued(last: Configuration, reported: list[Flush], first_version: int) -> Iterator[Flush]:
+    measured: dict[int, int] = {}
+    for flush in reported:
+        measured[flush.version] = max(flush.elapsed_ms, measured.get(flush.version, 0))
+    for flush in estimated(last, first_version >> LOGICAL_BITS):
+        current = flush._replace(elapsed_ms=measured.get(flush.version, flush.elapsed_ms))
+        if is_carried(current):
+            yield current
+
+
+def _lost(status: Status, winner: Configuration) -> list[Flush]:
+    """Returns the flushes that began on the losing side of a partition. The winners may have any version."""
+    own = status.vote.accepted
+    since = own.volatile.diverged_at(winner.volatile) if own.flushes else 0
+    return [flush for flush in own.flushes if 0 < since <= flush.version]

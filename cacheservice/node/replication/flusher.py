@@ -1,0 +1,244 @@
+"""Gradual flushes: each covered entry becomes a miss at a moment that its key's hash gives.
+
+The configuration says which flushes there are (cluster/flushes.py), and each node carries them out alone. It
+rejects entries whose moment has passed (`Fences.ramps`), removes those that it holds, and records a fence at
+the end. Only volatile keys are covered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from math import inf
+
+from cacheservice.clock import Clock
+from cacheservice.errors import INVALIDATION_KEY, REFUSED, NotReady, ResourceExhausted
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.configuration import Flush
+from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, estimated, fits, is_carried
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import FENCE_MS, FLUSHED_KINDS, Fence, Ramp
+from cacheservice.store.bounds import REMOVALS_PER_STEP
+
+SLOT_MS = 100
+"""The keys whose moments fall into one such interval are removed together."""
+MAX_SCHEDULE_BYTES = 32 << 20
+"""Memory for the keys that await their moments. For each such amount, the store is searched once."""
+TOLERANCE_MS = 1_000
+"""How far a node may be behind the others in a flush. Catching up costs a search of the store."""
+_SEPARATOR = b"\xff"  # Not in UTF-8.
+
+
+class Schedule:
+    """Keys by the slot of their moment. The store cannot list them so: its hash differs in each process."""
+
+    def __init__(self) -> None:
+        self.horizon = inf
+        """The keys of this slot and all later ones were left out for lack of memory."""
+        self._slots: dict[int, bytearray] = {}
+        self._size = 0
+        self._next = 0
+
+    def restart(self, now: int) -> None:
+        self.horizon, self._slots, self._size, self._next = inf, {}, 0, now // SLOT_MS
+
+    def add(self, key: str, moment: int) -> None:
+        slot = max(moment // SLOT_MS, self._next)
+        if slot < self.horizon:
+            row = key.encode(errors="surrogatepass") + _SEPARATOR
+            self._slots.setdefault(slot, bytearray()).extend(row)
+            self._size += len(row)
+            if self._size > MAX_SCHEDULE_BYTES:
+                self._shorten()
+
+    def _shorten(self) -> None:
+        for slot in sorted(self._slots, reverse=True)[:-1]:
+            if self._size > MAX_SCHEDULE_BYTES * 7 // 8:
+                self._size -= len(self._slots.pop(slot))
+                self.horizon = slot
+
+    def take(self, now: int) -> Iterator[str]:
+        """Yields and forgets the keys of the slots that have ended."""
+        for slot in range(self._next, now // SLOT_MS):
+            rows, self._next = self._slots.pop(slot, bytearray()), slot + 1
+            self._size -= len(rows)
+            for row in rows.split(_SEPARATOR)[:-1]:
+                yield row.decode(errors="surrogatepass")
+
+
+class Flusher:
+    """Begins flushes for clients, and carries out all of them on this node. `run` must run all the time."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        clock: Clock,
+        ownership: Ownership,
+        agreement: Agreement,
+        sweep: Callable[[list[Fence]], object],
+    ) -> None:
+        """`sweep` begins to remove the entries of recorded fences."""
+        self._shard = shard
+        self._clock = clock
+        self._ownership = ownership
+        self._agreement = agreement
+        self._sweep = sweep
+        self._requested: dict[int, list[Flush]] = {}
+        self._began: dict[Flush, int] = {}
+        """When each agreed flush began, by `Clock.now_ms`. The keys have no `elapsed_ms`."""
+        self._running: dict[Flush, None] = {}
+        self._schedule = Schedule()
+        self._must_search = asyncio.Event()
+        self._has_overdue = False
+        # These ramps only keep a restore from adding entries. The first term replaces them.
+        now = shard.fences.ramped_until = clock.now_ms()
+        saved = estimated(agreement.vote.accepted, clock.wall_ms())
+        shard.fences.ramps = [_ramp(flush, now - flush.elapsed_ms) for flush in saved]
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether this node has learned of a flush late, and may still hold entries that others removed."""
+        sweeps = self._shard.running_sweeps.values()
+        return self._has_overdue or any(fences[0].kind in FLUSHED_KINDS.values() for fences in sweeps)
+
+    def remaining_ms(self) -> list[int]:
+        """Returns the time that each flush in progress will still take."""
+        now = self._clock.now_ms()
+        return [max(0, self._began[flush] + flush.over_ms - now) for flush in self._running]
+
+    def report(self) -> tuple[Flush, ...]:
+        """Returns `Progress.flushes`."""
+        now = self._clock.now_ms()
+        agreed = (flush._replace(elapsed_ms=now - began) for flush, began in self._began.items())
+        return (*agreed, *(flush for flushes in self._requested.values() for flush in flushes))
+
+    # Beginning a flush.
+
+    def _check_room(self, flushes: Sequence[Flush]) -> None:
+        """Raises ResourceExhausted unless the configuration can take the flushes now."""
+        carried = {flush.version for flush in self._ownership.configuration.flushes}
+        others = [flush for flush in self.report() if flush.version in carried and is_carried(flush)]
+        if not fits([*others, *flushes]):
+            bound = f"at most {MAX_FLUSHES} tags and prefixes of {MAX_PATTERN_BYTES:,} bytes in all"
+            raise ResourceExhausted(
+                f"not invalidated: gradual flushes may have {bound}. {len(others)} are in progress or have "
+                f"ended in the last {FENCE_MS // 60_000} minutes; retry later, or invalidate at once",
+                field="over_seconds",
+                bound=bound,
+                **{INVALIDATION_KEY: REFUSED},
+            )
+
+    async def begin(self, flushes: list[Flush], deadline: int) -> None:
+        """Has a new term begin the flushes, which share a `Flush.request`.
+
+        Raises ResourceExhausted if there are too many, and NotReady at the deadline; they may still begin.
+        """
+        request = flushes[0].request
+        self._requested[request] = flushes
+        try:
+            while all(flush.request != request for flush in self._ownership.configuration.flushes):
+                self._check_room(flushes)
+                if self._clock.now_ms() >= deadline:
+                    raise NotReady("the nodes did not agree on the flush in time; it may still begin")
+                self._agreement.reconsider()
+                await self._agreement.changed(deadline - self._clock.now_ms())
+        finally:
+            self._requested.pop(request, None)
+
+    # Carrying it out.
+
+    def term_began(self) -> None:
+        """Takes up the term's flushes. Only a member gets the term promptly enough to trust their times."""
+        if not self._ownership.joined:
+            return
+        now, current = self._clock.now_ms(), self._ownership.configuration
+        agreed = {flush._replace(elapsed_ms=0): now - flush.elapsed_ms for flush in current.flushes}
+        self._began = {
+            flush: began for flush, began in self._began.items() if flush in agreed or flush in self._running
+        }
+        for flush, began in agreed.items():
+            is_new = flush not in self._began
+            if is_new:
+                self._running[flush] = None
+                self._shard.settling.invalidated(_ramp(flush, began).fence)
+            if is_new or (flush in self._running and began < self._began[flush] - TOLERANCE_MS):
+                self._began[flush] = began
+                self._has_overdue |= began < now
+                self._must_search.set()
+        self._advance()
+
+    def _advance(self) -> None:
+        """Lets the moments up to now pass, and replaces the ramps that have ended by fences."""
+        fences = self._shard.fences
+        now = fences.ramped_until = self._clock.now_ms()
+        fences.ramps = []
+        for flush in list(self._running):
+            ramp = _ramp(flush, self._began[flush])
+            if now < ramp.began + ramp.over_ms:
+                fences.ramps.append(ramp)
+                continue
+            del self._running[flush]
+            self._shard.fence(ramp.fence)
+            self._sweep([ramp.fence])
+
+    async def run(self) -> None:
+        while True:
+            await self._must_search.wait()
+            self._shard.changes.listeners.append(self)
+            try:
+                while self._running:
+                    if self._must_search.is_set() or self._clock.now_ms() >= self._schedule.horizon * SLOT_MS:
+                        await self._search()
+                    await self._remove_due()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(SLOT_MS / 1_000):
+                            await self._must_search.wait()
+            finally:
+                self._shard.changes.listeners.remove(self)
+            self._must_search.clear()
+            self._has_overdue = False
+            self._schedule = Schedule()
+
+    async def _search(self) -> None:
+        """Schedules all covered entries, one segment of the store at a time."""
+        self._must_search.clear()
+        self._advance()
+        self._schedule.restart(self._clock.now_ms())
+        for _, found in self._shard.store.walk():
+            for key, packed in found:
+                self._note(key, packed, may_remove=True)
+            await self._remove_due()
+            await asyncio.sleep(0)
+            if not self._running:
+                return
+        self._has_overdue &= self._must_search.is_set()
+
+    def _note(self, key: str, packed: bytes | None, *, may_remove: bool = False) -> None:
+        fences = self._shard.fences
+        moment = None if packed is None else fences.moment_of(key, packed)
+        if moment is not None and may_remove and moment <= fences.ramped_until:
+            self._shard.sweep_key(key, self._clock.now_ms())
+        elif moment is not None:
+            self._schedule.add(key, moment)
+
+    async def _remove_due(self) -> None:
+        now = self._clock.now_ms()
+        self._advance()
+        for count, key in enumerate(self._schedule.take(now), 1):
+            self._shard.sweep_key(key, now)
+            if count % REMOVALS_PER_STEP == 0:
+                await asyncio.sleep(0)
+
+    # The interface `ChangeListener`: covered entries also arrive after the search.
+
+    def key_changed(self, key: str, version: int) -> None:  # noqa: ARG002
+        self._note(key, self._shard.store.peek(key, self._clock.now_ms()))
+
+    def invalidated(self, fence: Fence) -> None:
+        pass
+
+
+def _ramp(flush: Flush, began: int) -> Ramp:
+    return Ramp(Fence(FLUSHED_KINDS[flush.kind], flush.pattern, flush.version), began, flush.over_ms)

@@ -1,0 +1,371 @@
+"""Gradual flushes in whole clusters whose clocks disagree."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+import pytest
+
+from cacheservice.errors import INVALIDATION_KEY, REFUSED, NoOwnerReachable, ResourceExhausted
+from cacheservice.node.cluster import flushes, succession
+from cacheservice.node.cluster.flushes import MAX_FLUSHES, MERGE_FLUSH_MS
+from cacheservice.node.operations import TO_LOAD, Get, GetResult, Increment, Set, Touch
+from cacheservice.node.replication import flusher
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
+from cacheservice.node.tasks import resolve
+from tests.simulation.test_partitions import call, heal, isolate
+from tests.simulation.virtual_time import now, run
+from tests.simulation.world import NO_NAMESPACES, SimNode, World
+
+pytestmark = pytest.mark.slow
+
+HOUR_MS = 3_600_000
+KEYS = [f"page:{number}" for number in range(400)]
+MIXED = Namespaces(
+    NamespacePolicy(),
+    {"cart": NamespacePolicy(journal=JournalMode.WRITE), "lock": NamespacePolicy(is_strict=True)},
+)
+ABOUT = partial(pytest.approx, abs=0.08)
+
+
+def simulate(
+    story: Callable[[World], Awaitable[None]],
+    nodes: int = 3,
+    namespaces: Namespaces = NO_NAMESPACES,
+    *,
+    has_disks: bool = False,
+) -> None:
+    """Tells the story in a cluster that holds KEYS. Only with disks do the clocks agree."""
+
+    async def once() -> None:
+        skew_ms = 0 if has_disks else HOUR_MS
+        world = World(0, nodes, 8, skew_ms, namespaces=namespaces, has_disks=has_disks)
+        try:
+            await world.until_whole(30)
+            await write(world, KEYS)
+            await asyncio.sleep(6)  # Until then, edits keep their origins anyway; see JOIN_MS.
+            await story(world)
+            assert not world.bugs
+        finally:
+            print(*world.trace, sep="\n")
+            world.stop()
+
+    run(once())
+
+
+async def write(world: World, keys: Sequence[str], value: bytes = b"1", tags: tuple[str, ...] = ()) -> None:
+    await asyncio.gather(*(call(world, "n1", Set(key, value, tags=tags)) for key in keys))
+
+
+async def flush(
+    world: World, seconds: int, pattern: str = "", kind: FenceKind = FenceKind.PREFIX, node_id: str = "n1"
+) -> float:
+    """Returns the time at which the flush has begun."""
+    host = world.nodes[node_id]
+    await host.spawn(host.node.invalidations.invalidate(kind, pattern, 5_000, seconds * 1_000))
+    return now()
+
+
+async def hits(world: World, keys: Sequence[str] = KEYS) -> set[str]:
+    host = next(iter(world.nodes.values()))
+
+    async def read() -> list[object]:
+        return list(await resolve(host.node.coordinator.execute([Get(key) for key in keys], 5_000)))
+
+    found = set()
+    for key, result in zip(keys, await host.spawn(read()), strict=True):
+        assert isinstance(result, GetResult), result
+        if result.value:
+            found.add(key)
+    return found
+
+
+def held_by(host: SimNode, prefix: str) -> set[str]:
+    return {key for key in host.node.shard.store if key.startswith(prefix)}
+
+
+async def until(time: float) -> None:
+    assert now() <= time
+    await asyncio.sleep(time - now())
+
+
+async def check_ramp(world: World, began: float, seconds: int, keys: Sequence[str] = KEYS) -> None:
+    """Checks that the entries go evenly from now on, that none returns, and that no copy is left."""
+    left = set(keys)
+    while (remaining := began + seconds - now()) > 0:
+        found = await hits(world, keys)
+        assert found <= left
+        assert len(found) / len(keys) == ABOUT(remaining / seconds)
+        left = found
+        await asyncio.sleep(min(remaining + 0.3, seconds / 10))
+    await asyncio.sleep(0.3)
+    assert not [key for host in world.nodes.values() for key in keys if host.node.shard.holds(key)]
+    assert not any(host.node.flusher.remaining_ms() for host in world.nodes.values())
+
+
+@pytest.mark.parametrize("schedule_bytes", [flusher.MAX_SCHEDULE_BYTES, 300])
+def test_entries_go_evenly(schedule_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flusher, "MAX_SCHEDULE_BYTES", schedule_bytes)
+
+    async def story(world: World) -> None:
+        began = await flush(world, 20)
+        await until(began + 10)
+        copies = [sum(host.node.shard.holds(key) for host in world.nodes.values()) for key in KEYS]
+        assert copies.count(1) < len(KEYS) / 50  # The replicas agree on each key's moment.
+        await check_ramp(world, began, 20)
+
+    simulate(story)
+
+
+def test_later_writes_and_other_prefixes_survive() -> None:
+    async def story(world: World) -> None:
+        others = [f"user:{number}" for number in range(50)]
+        await write(world, others)
+        began = await flush(world, 10, "page:")
+        await write(world, KEYS[:100])
+        await until(began + 5)
+        await write(world, KEYS[100:200])
+        await until(began + 11)
+        assert await hits(world, KEYS + others) == {*KEYS[:200], *others}
+
+    simulate(story)
+
+
+def test_a_tag_covers_only_its_entries() -> None:
+    async def story(world: World) -> None:
+        await write(world, KEYS[:300], tags=("a", "b"))
+        await check_ramp(world, await flush(world, 10, "b", FenceKind.TAG), 10, KEYS[:300])
+        assert await hits(world) == set(KEYS[300:])
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("seconds", [10, 2 * FENCE_MS // 1_000])
+def test_touches_and_edits_do_not_escape(seconds: int) -> None:
+    async def story(world: World) -> None:
+        began = await flush(world, seconds)
+        for fraction in (0, 0.3, 0.6):
+            await asyncio.sleep(began + fraction * seconds - now())
+            await asyncio.gather(*(call(world, "n2", Touch(key, HOUR_MS)) for key in KEYS[:200]))
+            await asyncio.gather(*(call(world, "n2", Increment(key, if_present=True)) for key in KEYS[200:]))
+        # Other tags, so that the entry does not vouch for the fences of the past.
+        await asyncio.gather(
+            *(call(world, "n3", Set(key, b"2", tags=("new",), if_present=True)) for key in KEYS)
+        )
+        await check_ramp(world, began, seconds)
+
+    simulate(story)
+
+
+def test_a_load_that_began_earlier_goes_too() -> None:
+    async def story(world: World) -> None:
+        keys = [f"new:{number}" for number in range(300)]
+        reads = await asyncio.gather(*(call(world, "n1", Get(key, lease=TO_LOAD)) for key in keys))
+        began = await flush(world, 10)
+        await until(began + 3)
+        loads = [
+            Set(key, b"old", lease_token=read.lease.token) for key, read in zip(keys, reads, strict=True)
+        ]
+        await asyncio.gather(*(call(world, "n1", load) for load in loads))
+        await check_ramp(world, began, 10, keys)
+
+    simulate(story)
+
+
+def test_watchers_hear_of_each_entry_and_of_the_end() -> None:
+    class Listener:
+        def __init__(self) -> None:
+            self.versions: dict[str, int] = {}
+            self.fences: list[Fence] = []
+
+        def key_changed(self, key: str, version: int) -> None:
+            self.versions[key] = version
+
+        def invalidated(self, fence: Fence) -> None:
+            self.fences.append(fence)
+
+    async def story(world: World) -> None:
+        shard, listener = world.nodes["n2"].node.shard, Listener()
+        held = {key: shard.version(key) for key in KEYS if shard.holds(key)}
+        shard.changes.listeners.append(listener)
+        await until(await flush(world, 10, "page:") + 5)
+        assert not listener.fences
+        assert listener.versions == {key: held[key] + 1 for key in held if not shard.holds(key)} != {}
+        await asyncio.sleep(6)
+        assert [fence[:2] for fence in listener.fences] == [(FenceKind.PREFIX, "page:")]
+        assert shard.changes.listeners == [listener]
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("clock_step_ms", [-5 * HOUR_MS, 5 * HOUR_MS])
+@pytest.mark.parametrize("event", ["crash", "restart", "join", "replace all"])
+def test_the_ramp_goes_on_while_nodes_change(event: str, clock_step_ms: int) -> None:
+    async def story(world: World) -> None:
+        began = await flush(world, 100)
+        await until(began + 20)
+        world.clock_steps_ms = {f"n{number}": clock_step_ms for number in range(1, 7)}
+        if event in ("crash", "restart"):
+            world.crash("n1")
+        for node_id in {"restart": ["n1"], "join": ["n4"], "replace all": ["n4", "n5", "n6"]}.get(event, []):
+            world.start(node_id)
+        await world.until_whole(30)
+        for node_id in ("n1", "n2", "n3") if event == "replace all" else ():
+            await world.drain(world.nodes[node_id])
+        assert now() < began + 60
+        await check_ramp(world, began, 100)
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("down_seconds", [5, 100, 2 * FENCE_MS // 1_000])
+def test_the_ramp_survives_a_restart_of_all_nodes(down_seconds: int) -> None:
+    async def restart(world: World, seconds: int) -> None:
+        await asyncio.gather(*map(world.drain, list(world.nodes.values())))
+        await asyncio.sleep(seconds)
+        for node_id in ("n1", "n2", "n3"):
+            world.start(node_id)
+
+    async def story(world: World) -> None:
+        began = await flush(world, 100)
+        await write(world, ["later"])
+        await until(began + 20)
+        await restart(world, down_seconds)
+        due = min(1, (now() - began) / 100)
+        while not all(host.is_open for host in world.nodes.values()):
+            await asyncio.sleep(0.001)
+        restored = {key for host in world.nodes.values() for key in KEYS if host.node.shard.holds(key)}
+        assert len(restored) / len(KEYS) == ABOUT(1 - due)
+        await world.until_whole(30)
+        await check_ramp(world, began, 100)
+        await restart(world, 1)
+        await world.until_whole(30)
+        assert await hits(world, [*KEYS, "later"]) == {"later"}
+
+    simulate(story, has_disks=True)
+
+
+@pytest.mark.parametrize("seconds", [2, 20])
+def test_an_excluded_node_has_not_caught_up_while_it_holds_overdue_entries(seconds: int) -> None:
+    async def story(world: World) -> None:
+        late = world.nodes["n3"]
+        pause = asyncio.create_task(world.stand_still(late, 5))
+        await asyncio.sleep(1.5)
+        began = await flush(world, seconds)
+        await pause
+        reports = []
+        term_began = late.node.flusher.term_began
+
+        def observed() -> None:
+            term_began()
+            if late.node.ownership.joined:
+                reports.append((late.node.progress().is_caught_up, len(late.node.shard.store)))
+
+        held = len(late.node.shard.store)
+        late.node.flusher.term_began = observed  # type: ignore[method-assign]
+        await world.until_whole(30)
+        assert reports[0] == (False, held)
+        world.crash("n1")
+        await check_ramp(world, began, seconds)
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_the_flush_of_the_losing_side_is_repeated_gradually(has_ended: bool) -> None:
+    async def story(world: World) -> None:
+        sides = {"n1": KEYS, "n3": [f"user:{number}" for number in range(400)]}
+        await write(world, sides["n3"])
+        isolate(world, "n1", "n2")
+        await asyncio.sleep(20)
+        for node_id, keys in sides.items():
+            await flush(world, 20 if has_ended else 60, keys[0][:5], node_id=node_id)
+        await asyncio.sleep(21)
+        hosts = {"page:": world.nodes["n3"], "user:": world.nodes["n1"]}
+        before = {prefix: held_by(host, prefix) for prefix, host in hosts.items()}
+        world.network.cut.clear()
+        await world.until_whole(10)
+        await asyncio.sleep(1)
+        carried = world.nodes["n1"].node.ownership.configuration.flushes
+        assert {each.pattern for each in carried} == hosts.keys()
+        lost = min(carried, key=lambda each: each.elapsed_ms).pattern
+        assert len(held_by(hosts[lost], lost)) > len(before[lost]) / 2
+        await asyncio.sleep(60)
+        assert not await hits(world, [*KEYS, *sides["n3"]])
+
+    simulate(story, nodes=4)
+
+
+def test_an_edit_on_the_other_side_of_a_partition_does_not_escape() -> None:
+    async def story(world: World) -> None:
+        began = await flush(world, 100)
+        isolate(world, "n1", "n2")
+        await asyncio.sleep(20)
+        for node_id in ("n1", "n3"):
+            keys = [key for key in KEYS[node_id == "n1" :: 2] if world.nodes[node_id].node.shard.holds(key)]
+            await asyncio.gather(*(call(world, node_id, Touch(key, HOUR_MS)) for key in keys))
+        await heal(world)
+        await world.until_whole(30)
+        await until(began + 101)
+        assert not await hits(world)
+
+    simulate(story, nodes=4)
+
+
+def test_a_successor_can_begin_a_flush_of_everything(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(world: World) -> None:
+        node = world.nodes["n1"].node
+        with monkeypatch.context() as patch:
+            patch.setattr(succession, "next_flushes", partial(flushes.next_flushes, flushes_all=True))
+            assert await world.nodes["n1"].spawn(node.agreement.forget(()))
+        await check_ramp(world, now(), MERGE_FLUSH_MS // 1_000)
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("kind", [FenceKind.PREFIX, FenceKind.TAG])
+def test_journaled_and_strict_entries_go_at_once(kind: FenceKind) -> None:
+    async def story(world: World) -> None:
+        durable = [f"{namespace}:{number}" for namespace in ("cart", "lock") for number in range(20)]
+        await write(world, KEYS + durable, tags=("t",))
+        began = await flush(world, 20, "t" if kind is FenceKind.TAG else "", kind)
+        assert not await hits(world, durable)
+        await write(world, durable, tags=("t",))
+        await check_ramp(world, began, 20)
+        assert await hits(world, durable) == set(durable)
+
+    simulate(story, namespaces=MIXED)
+
+
+def test_a_prefix_with_unavailable_keys_is_refused() -> None:
+    async def story(world: World) -> None:
+        world.crash("n2")
+        world.crash("n3")
+        await asyncio.sleep(20)
+        with pytest.raises(NoOwnerReachable) as refusal:
+            await flush(world, 10)
+        assert refusal.value.metadata[INVALIDATION_KEY] == REFUSED
+        assert not world.nodes["n1"].node.flusher.remaining_ms()
+        await flush(world, 10, "page:")
+        assert world.nodes["n1"].node.flusher.remaining_ms()
+
+    simulate(story, namespaces=MIXED)
+
+
+def test_concurrent_flushes_begin_once_each_and_are_bounded() -> None:
+    async def story(world: World) -> None:
+        calls = (flush(world, 5, f"{each}:", node_id=f"n{each % 3 + 1}") for each in range(MAX_FLUSHES + 3))
+        errors = [
+            each for each in await asyncio.gather(*calls, return_exceptions=True) if type(each) is not float
+        ]
+        assert [type(each) for each in errors] == [ResourceExhausted] * 3
+        carried = world.nodes["n2"].node.ownership.configuration.flushes
+        assert len({each.pattern for each in carried}) == len(carried) == MAX_FLUSHES
+        await asyncio.sleep(6 + FENCE_MS / 1_000)
+        await flush(world, 5)
+        assert len(world.nodes["n1"].node.ownership.configuration.flushes) == 1
+
+    simulate(story)
