@@ -11,6 +11,8 @@ MAX_INVALIDATED_TAGS: Final = 1_000
 """Maximum number of tags in one invalidation."""
 SHORT_LEASE_MS: Final = 1_000
 """Maximum length of a lease that was requested with `short_first`, until it is renewed."""
+MAX_FLUSH_SECONDS: Final = 3_600
+"""Maximum duration of a gradual flush. The minimum is one second."""
 MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
 MAX_MEMBER_BYTES: Final = 1024

@@ -13,12 +13,13 @@ from typing import Annotated, Any
 
 import typer
 
-from cacheservice.cli.connecting import open_client, with_tls_flags
+from cacheservice.cli.connecting import AllNodes, open_client, with_tls_flags
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
     Ttl,
+    duration_option,
     duration_parser,
     fail,
     hint,
@@ -31,10 +32,11 @@ from cacheservice.cli.output import (
 from cacheservice.cli.redis_hints import pattern_hint
 from cacheservice.cli.values import Collection, cell_text, expand, read_collection, terminal_text, value_json
 from cacheservice.client import Client, EntryInfo, Invalidated, Lookup, Outcome, SetResult
-from cacheservice.errors import InvalidArgument, ResourceExhausted, WrongKind
+from cacheservice.errors import CacheServiceError, InvalidArgument, ResourceExhausted, WrongKind
+from cacheservice.limits import MAX_FLUSH_SECONDS
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.units import format_duration
-from cacheservice.v1.admin_pb2 import FlushRequest
+from cacheservice.v1.admin_pb2 import FlushRequest, StatsRequest, StatsResponse
 from cacheservice.v1.cache_pb2 import Gap, WatchRequest, WatchResponse
 from cacheservice.wire import from_call
 
@@ -44,6 +46,19 @@ Raw = Annotated[bool, typer.Option("--raw", help="Do not decompress values that 
 _FLUSH = "flush --cluster-id ID"
 _SCAN_TIMEOUT_SECONDS = 60.0
 """Timeout of scans and invalidations, which visit every entry and may wait for unreachable nodes."""
+
+_MEASURED_SECONDS = 1.0
+_STATS_TIMEOUT_SECONDS = 2.0
+Over = Annotated[
+    float | None,
+    duration_option(
+        "--over",
+        "Spread the misses over this time, such as 10m, to spare the database. Journaled and strict entries "
+        "still go at once.",
+        1,
+        MAX_FLUSH_SECONDS,
+    ),
+]
 
 _RECONNECT_SECONDS = 1.0
 _FATAL_WATCH_ERRORS = (InvalidArgument, ResourceExhausted)
@@ -283,6 +298,7 @@ def invalidate(
     prefix: Annotated[
         str | None, typer.Option("--prefix", help="Remove entries whose key begins with this prefix.")
     ] = None,
+    over: Over = None,
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
@@ -293,13 +309,13 @@ def invalidate(
     async def work() -> Invalidated:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
             if tag is not None:
-                return await client.invalidate_tag(tag)
-            return await client.invalidate_prefix(prefix or "")
+                return await client.invalidate_tag(tag, over=over)
+            return await client.invalidate_prefix(prefix or "", over=over)
 
     done = run(work())
     if not done.removed:
         hint(pattern_hint(prefix or "", "invalidate --prefix", _FLUSH) or _tag_hint(tag))
-    _print_removed(done, json)
+    _print_removed(done, over, json)
 
 
 def _tag_hint(tag: str | None) -> str:
@@ -309,25 +325,63 @@ def _tag_hint(tag: str | None) -> str:
 @with_tls_flags
 def flush(
     cluster_id: Annotated[
-        str, typer.Option("--cluster-id", help="The cluster's id, as a confirmation. `ping` shows it.")
-    ],
+        str | None,
+        typer.Option("--cluster-id", help="The cluster's id, as a confirmation. `ping` shows it."),
+    ] = None,
+    over: Over = None,
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
     """Remove all entries on all nodes. The exit code is 1 if a node could not be reached.
 
-    Namespaces that are replicated to other regions are emptied there too.
+    Namespaces that are replicated to other regions are emptied there too. Without --over, it first says how
+    many reads a second will go to the database. Without --cluster-id, it removes nothing.
     """
+    if over is None and (rate := round(run(_hits_per_second(split_targets(target))))):
+        print(
+            f"warning: the cache answers {pluralize(rate, 'read')} a second. A flush sends them to the "
+            "database, until their keys are loaded again. To spread the loads, add --over 10m.",
+            file=sys.stderr,
+        )
+    if cluster_id is None:
+        fail(
+            "nothing was removed. Confirm with --cluster-id and the id that `cacheservice ping` shows.",
+            code=2,
+        )
 
     async def work() -> Invalidated:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
-            request = FlushRequest(cluster_id=cluster_id)
+            request = FlushRequest(cluster_id=cluster_id, over_seconds=over or 0)
             response = await client.nodes.call(
                 lambda node, timeout: node.admin.Flush(request, timeout=timeout), idempotent=True
             )
             return Invalidated(response.removed, tuple(response.unreachable))
 
-    _print_removed(run(work()), json)
+    _print_removed(run(work()), over, json)
+
+
+async def _hits_per_second(targets: list[str]) -> float:
+    """Returns the rate of hits on the nodes that respond. A cluster in trouble must still be flushed."""
+    with suppress(CacheServiceError):
+        async with open_client(targets, timeout=_STATS_TIMEOUT_SECONDS) as client:
+            topology = await client.nodes.topology()
+            nodes = AllNodes(client, topology)
+
+            async def stats() -> dict[str, StatsResponse]:
+                found, _ = await nodes.ask(
+                    topology, lambda node: node.Stats(StatsRequest(), timeout=_STATS_TIMEOUT_SECONDS)
+                )
+                return found
+
+            before = await stats()
+            await asyncio.sleep(_MEASURED_SECONDS)
+            pairs = [(before[name], now) for name, now in (await stats()).items() if name in before]
+            return sum(
+                (now.hits - then.hits) / (now.uptime_seconds - then.uptime_seconds)
+                for then, now in pairs
+                if now.uptime_seconds > then.uptime_seconds
+            )
+    return 0
 
 
 @with_tls_flags
@@ -394,9 +448,13 @@ def _exit_if_unreachable(unreachable: Sequence[str]) -> None:
         raise typer.Exit(1)
 
 
-def _print_removed(done: Invalidated, json: bool) -> None:
+def _print_removed(done: Invalidated, over: float | None, json: bool) -> None:
     if json:
         print_json({"removed": done.removed, "unreachable": list(done.unreachable)})
+    elif over:
+        print(f"the entries will be removed over the next {format_duration(over)}")
+        if done.removed:
+            print(f"removed {pluralize(done.removed, 'entry', 'entries')} at once (journaled or strict)")
     else:
         print(f"removed {pluralize(done.removed, 'entry', 'entries')}")
     for node_id in done.unreachable:

@@ -42,8 +42,6 @@ def usage_hint(command: str, arguments: list[str]) -> str:
         return f"Use {'--listen' if command == 'serve' else '--target'} HOST:PORT for the address."
     if command == "incr" and "--" not in arguments and any(re.fullmatch(r"-\d+", word) for word in arguments):
         return "Put -- before a negative amount: `cacheservice incr KEY -- -5`."
-    if command == "flush" and "--cluster-id" not in arguments:
-        return "Confirm with the cluster's id, which `cacheservice ping` shows."
     options = [word for word in arguments[2:] if command == "set" and word.lower() in _SET_OPTIONS]
     flags = " and ".join(f"{_SET_OPTIONS[word.lower()]} for {word}" for word in options)
     return flags and f"Use {flags}."

@@ -556,57 +556,70 @@ class Commands(ABC, Generic[Value]):
 
     # Invalidation and scans
 
-    async def invalidate_tag(self, tag: str, *more: str) -> Invalidated:
+    async def invalidate_tag(self, tag: str, *more: str, over: Duration = None) -> Invalidated:
         """Removes all entries with any of the tags that were written before this call, on all nodes.
 
         One call takes up to 1,000 tags, which share the round trips between the nodes. If an invalidation
         of strict or journaled keys ends with an unknown outcome, the client repeats it before later writes.
+
+        `over` (1 second to 1 hour) spreads the misses over that time, to spare the database; see
+        docs/operations/flush.md. The call does not wait for them, and counts only the strict and journaled
+        entries, which go at once. Raises ResourceExhausted beyond 64 such tags and prefixes in the cluster.
         """
         with self._telemetry.span("invalidate_tag"):
             tags = [checked_text("tag", each) for each in (tag, *more)]
             request = pb.InvalidateTagRequest(tags=tags) if more else pb.InvalidateTagRequest(tag=tags[0])
+            request.over_seconds = checked_seconds("over", over)
             return await self._invalidate(
                 lambda node, timeout, metadata: node.cache.InvalidateTag(
                     request, timeout=timeout, metadata=metadata
                 ),
+                request.over_seconds,
                 tags=tags,
             )
 
-    async def invalidate_prefix(self, prefix: str) -> Invalidated:
-        """Removes all entries whose key starts with `prefix` and that were written before, on all nodes."""
+    async def invalidate_prefix(self, prefix: str, *, over: Duration = None) -> Invalidated:
+        """Removes all entries whose key starts with `prefix` and that were written before, on all nodes.
+
+        For `over`, see `invalidate_tag`.
+        """
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
+            request.over_seconds = checked_seconds("over", over)
             return await self._invalidate(
                 lambda node, timeout, metadata: node.cache.InvalidatePrefix(
                     request, timeout=timeout, metadata=metadata
                 ),
+                request.over_seconds,
                 request.prefix,
             )
 
-    async def flush_all(self) -> Invalidated:
+    async def flush_all(self, *, over: Duration = None) -> Invalidated:
         """Removes every entry of the cluster, including locks and the keys of other applications.
 
         This is meant for tests; `invalidate_prefix` removes the keys of one application. If the nodes have an
-        access file, it needs the same rights as `cacheservice flush`.
+        access file, it needs the same rights as `cacheservice flush`. For `over`, see `invalidate_tag`.
         """
+        seconds = checked_seconds("over", over)
 
         async def flush(node: NodeStubs, timeout: float, metadata: Metadata) -> admin_pb2.FlushResponse:
             now = self.nodes.time
             deadline = now() + timeout
             described = await node.cluster.Describe(cluster_pb2.DescribeRequest(), timeout=timeout)
-            request = admin_pb2.FlushRequest(cluster_id=described.topology.cluster_id)
+            request = admin_pb2.FlushRequest(cluster_id=described.topology.cluster_id, over_seconds=seconds)
             return await node.admin.Flush(request, timeout=deadline - now(), metadata=metadata)
 
         with self._telemetry.span("flush_all"):
-            return await self._invalidate(flush)
+            return await self._invalidate(flush, seconds)
 
     async def _invalidate(
         self,
         rpc: Callable[[NodeStubs, float, Metadata], Awaitable[Any]],
+        over: float,
         prefix: str = "",
         tags: Iterable[str] = (),
     ) -> Invalidated:
-        invalidation = Invalidation(rpc, self.nodes.time, prefix, frozenset(tags))
+        invalidation = Invalidation(rpc, self.nodes.time, prefix, frozenset(tags), over)
 
         async def attempt(node: NodeStubs, timeout: float) -> Any:
             if invalidation.may_cover_protected(self._known_topology()):

@@ -52,6 +52,7 @@ class Invalidation:
     time: Callable[[], float]
     prefix: str
     tags: frozenset[str]
+    over: float = 0
     is_in_doubt: bool = False
     """Whether an attempt may have left a fence on only some nodes."""
     live_until: float = 0
@@ -170,7 +171,7 @@ class FailedInvalidations:
         while failed := list(self._failed):
             for each in failed:
                 await each.until_ended()
-            distinct = {(each.prefix, each.tags): each for each in failed if each.is_in_doubt}
+            distinct = {(each.prefix, each.tags, each.over): each for each in failed if each.is_in_doubt}
             with invalidating():
                 await asyncio.gather(*(_repeat(each, nodes, topology, timeout) for each in distinct.values()))
             for each in failed:

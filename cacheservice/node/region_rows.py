@@ -30,7 +30,7 @@ class Row:
     COMPARE, HOLD and TRIM requests reuse some fields for other numbers; see `outbox.messages.Action`.
     """
 
-    __slots__ = ("kind", "known", "name", "path", "serial", "stamp", "version", "written")
+    __slots__ = ("kind", "known", "name", "over_ms", "path", "serial", "stamp", "version", "written")
 
     def __init__(
         self,
@@ -42,6 +42,7 @@ class Row:
         version: int = 0,
         serial: int = 0,
         known: tuple[str, ...] = (),
+        over_ms: int = 0,
     ) -> None:
         self.kind = kind
         self.name = name
@@ -58,6 +59,8 @@ class Row:
         """The primary's latest version when it queued the row. Replicas trim their rows by it."""
         self.known = known
         """The regions that have acknowledged the row."""
+        self.over_ms = over_ms
+        """For a tag or prefix, the duration of its gradual flush; 0 if its entries go at once."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Row) and self._fields() == other._fields()
@@ -67,11 +70,27 @@ class Row:
 
     def _fields(self) -> list[object]:
         local: list[object] = [self.version, self.serial, self.known]
-        return [self.kind, self.name, self.stamp, self.written, self.path, *local]
+        return [self.kind, self.name, self.stamp, self.written, self.path, self.over_ms, *local]
 
     def reissued(self, serial: int, known: tuple[str, ...]) -> Row:
         """Returns a copy for another node's outbox."""
-        return Row(self.kind, self.name, self.stamp, self.written, self.path, self.version, serial, known)
+        return Row(
+            self.kind,
+            self.name,
+            self.stamp,
+            self.written,
+            self.path,
+            self.version,
+            serial,
+            known,
+            self.over_ms,
+        )
+
+    def within(self, over_ms: int) -> Row:
+        """Returns a copy whose flush takes at most that long."""
+        row = self.reissued(self.serial, self.known)
+        row.over_ms = min(self.over_ms, over_ms)
+        return row
 
     def is_same(self, other: Row) -> bool:
         """Whether two rows of one kind and name stand for the same change."""

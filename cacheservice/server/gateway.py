@@ -297,16 +297,18 @@ class Gateway:
             self._access.require(caller, "invalidate", pattern, cost=0)
 
     def invalidate(
-        self, caller: Caller, kind: FenceKind, patterns: list[str], timeout_ms: int | None
+        self, caller: Caller, kind: FenceKind, patterns: list[str], timeout_ms: int | None, over_ms: int = 0
     ) -> MaybeDeferred[InvalidationResult]:
-        """Removes the entries with any of the tags or prefixes from all nodes. Raises PermissionDenied."""
+        """Removes the entries with any of the tags or prefixes from all nodes. Raises PermissionDenied.
+
+        With `over_ms`, volatile entries go by a gradual flush.
+        """
         with before_fence():
             timeout = self._admit(caller, timeout_ms)
             for pattern in patterns:
                 self._access.require(caller, "invalidate", pattern)
-        return self._in_flight(
-            caller, self._coordinator.spawn(self._node.invalidations.invalidate(kind, patterns, timeout))
-        )
+        work = self._node.invalidations.invalidate(kind, patterns, timeout, over_ms)
+        return self._in_flight(caller, self._coordinator.spawn(work))
 
     def publish(self, caller: Caller, topic: str, value: bytes, timeout_ms: int | None) -> MaybeDeferred[int]:
         """Publishes a message, and returns the number of subscribers. Raises PermissionDenied."""

@@ -2336,8 +2336,17 @@ class InvalidateTagRequest(_message.Message):
 
     TAG_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    OVER_SECONDS_FIELD_NUMBER: _builtins.int
     tag: _builtins.str
     """The tag, 1 to 128 bytes. Empty if `tags` is given."""
+    over_seconds: _builtins.float
+    """0 removes the entries at once. 1 to 3,600 begins a gradual flush: within that time, each entry that was written
+    before the call becomes a miss, at a moment that its key's hash gives. The call does not wait for that, and
+    `removed` counts only the entries of Topology.protected_keys, which go at once.
+
+    Fails with RESOURCE_EXHAUSTED if more than 64 tags and prefixes, or 16 KiB of them, would be in flushes that
+    are in progress or have ended in the last ten minutes. After any error, the flush may not have begun.
+    """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Instead of `tag`, up to 1,000 tags, which share the calls between the nodes. Entries with any of them are
@@ -2349,10 +2358,11 @@ class InvalidateTagRequest(_message.Message):
         *,
         tag: _builtins.str = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
+        over_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["tag", b"tag", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["over_seconds", b"over_seconds", "tag", b"tag", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2397,16 +2407,20 @@ class InvalidatePrefixRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PREFIX_FIELD_NUMBER: _builtins.int
+    OVER_SECONDS_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     """The prefix, 1 to 1,024 bytes. To remove everything, use AdminService.Flush."""
+    over_seconds: _builtins.float
+    """As InvalidateTagRequest.over_seconds."""
     def __init__(
         self,
         *,
         prefix: _builtins.str = ...,
+        over_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["over_seconds", b"over_seconds", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -445,7 +445,7 @@ class Configuration(_message.Message):
 
     @_builtins.property
     def flushes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GradualFlush]:
-        """The flushes that are in progress, or have ended in the last ten minutes; at most 64."""
+        """The flushes that are in progress, or have ended in the last ten minutes; at most 128."""
 
     def __init__(
         self,

@@ -2548,8 +2548,11 @@ class RegionRowShape(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     KNOWN_FIELD_NUMBER: _builtins.int
+    OVER_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.int
     """The number of a kind in region_rows.py."""
+    over_ms: _builtins.int
+    """For a tag or prefix, the duration of its gradual flush; 0 if its entries go at once."""
     @_builtins.property
     def path(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The regions that the change has passed, its origin first; 1 to 64."""
@@ -2564,10 +2567,11 @@ class RegionRowShape(_message.Message):
         kind: _builtins.int = ...,
         path: _abc.Iterable[_builtins.str] | None = ...,
         known: _abc.Iterable[_builtins.str] | None = ...,
+        over_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "known", b"known", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "known", b"known", "over_ms", b"over_ms", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

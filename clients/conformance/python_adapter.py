@@ -45,11 +45,11 @@ class Operations:
     async def increment(self, key: str, delta: str) -> str:
         return str(await self.cache.incr(key, int(delta)))
 
-    async def invalidate_tag(self, tag: str) -> int:
-        return (await self.cache.invalidate_tag(tag)).removed
+    async def invalidate_tag(self, tag: str, **options: Any) -> int:
+        return (await self.cache.invalidate_tag(tag, **options)).removed
 
-    async def invalidate_prefix(self, prefix: str) -> int:
-        return (await self.cache.invalidate_prefix(prefix)).removed
+    async def invalidate_prefix(self, prefix: str, **options: Any) -> int:
+        return (await self.cache.invalidate_prefix(prefix, **options)).removed
 
     async def rate_limit(self, **arguments: Any) -> dict[str, int]:
         decision = await self.cache.rate_limit(**arguments)

@@ -145,6 +145,22 @@ async def test_invalidation(client: Adapter, key: str) -> None:
     assert await client("get_many", keys=[key, f"{key}:a", f"{key}:tagged"]) == {key: 2}
 
 
+@pytest.mark.parametrize("pattern", ["tag", "prefix"])
+async def test_gradual_invalidation(client: Adapter, key: str, pattern: str) -> None:
+    keys, call, named = [f"{key}:{number}" for number in range(20)], f"invalidate_{pattern}", {pattern: key}
+    for each in keys:
+        await client("set", key=each, value=1, tags=[key])
+    with pytest.raises(CallError, match="INVALID_ARGUMENT"):
+        await client(call, over_ms=HOUR_MS + 1, **named)
+    assert await client(call, over_ms=HOUR_MS, **named) == 0
+    assert len(await client("get_many", keys=keys)) > len(keys) / 2
+    await client(call, over_ms=1_000, **named)
+    await client("set", key=keys[0], value=2, tags=[key])
+    async for _ in polling():
+        if await client("get_many", keys=keys) == {keys[0]: 2}:
+            break
+
+
 async def test_calls_go_to_the_primary(client: Adapter, cluster: LocalCluster, raw: Client, key: str) -> None:
     async def forwarded() -> int:
         calls = (raw.nodes.at(address).admin.Stats(StatsRequest()) for address in cluster.addresses)

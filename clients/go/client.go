@@ -197,28 +197,36 @@ func (c *Client) RateLimit(ctx context.Context, key string, limit Limit, cost in
 }
 
 // InvalidateTag removes all entries that were written with the tag. It returns how many the last attempt removed.
-func (c *Client) InvalidateTag(ctx context.Context, tag string) (removed int, err error) {
+func (c *Client) InvalidateTag(ctx context.Context, tag string, options ...InvalidateOption) (removed int, err error) {
 	ctx, span := startSpan(ctx, "invalidate_tag")
 	defer span.end(&err)
 	if err := checkText("tag", tag, maxTagBytes); err != nil {
 		return 0, err
 	}
-	return c.cluster.invalidate(ctx, pattern{tag: tag}, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
-		response, err := stub.InvalidateTag(ctx, &pb.InvalidateTagRequest{Tag: tag})
+	p, err := pattern{tag: tag}.with(options)
+	if err != nil {
+		return 0, err
+	}
+	return c.cluster.invalidate(ctx, p, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
+		response, err := stub.InvalidateTag(ctx, &pb.InvalidateTagRequest{Tag: tag, OverSeconds: seconds(p.over)})
 		return int(response.GetRemoved()), err
 	})
 }
 
 // InvalidatePrefix removes all entries whose keys start with the prefix, which must not be empty. It returns how many
 // the last attempt removed.
-func (c *Client) InvalidatePrefix(ctx context.Context, prefix string) (removed int, err error) {
+func (c *Client) InvalidatePrefix(ctx context.Context, prefix string, options ...InvalidateOption) (removed int, err error) {
 	ctx, span := startSpan(ctx, "invalidate_prefix")
 	defer span.end(&err)
 	if err := checkText("prefix", prefix, maxKeyBytes); err != nil {
 		return 0, err
 	}
-	return c.cluster.invalidate(ctx, pattern{prefix: prefix}, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
-		response, err := stub.InvalidatePrefix(ctx, &pb.InvalidatePrefixRequest{Prefix: prefix})
+	p, err := pattern{prefix: prefix}.with(options)
+	if err != nil {
+		return 0, err
+	}
+	return c.cluster.invalidate(ctx, p, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
+		response, err := stub.InvalidatePrefix(ctx, &pb.InvalidatePrefixRequest{Prefix: prefix, OverSeconds: seconds(p.over)})
 		return int(response.GetRemoved()), err
 	})
 }

@@ -130,6 +130,7 @@ func TestInvalidArguments(t *testing.T) {
 			errorOf(f.client.RateLimit(f.ctx, f.key, Limit{}, 1)),
 			errorOf(f.client.RateLimit(f.ctx, f.key, Limit{Rate: -1, Period: time.Second}, 1)),
 			errorOf(f.client.InvalidatePrefix(f.ctx, "")),
+			errorOf(f.client.InvalidateTag(f.ctx, f.key, Over(time.Millisecond))),
 			errorOf(f.client.Lock(f.ctx, f.key, 0)),
 			errorOf(New(Config{})),
 		} {
@@ -188,6 +189,27 @@ func TestInvalidation(t *testing.T) {
 		f.equal(must(f.cache.GetMany(f.ctx, f.key, f.key+"2")), map[string]string{f.key + "2": "plain"})
 		must(f.client.InvalidatePrefix(f.ctx, f.key))
 		f.is(errorOf(f.cache.Get(f.ctx, f.key+"2")), ErrNotFound)
+	})
+}
+
+func TestGradualInvalidation(t *testing.T) {
+	contract(t, func(f fixture) {
+		var keys []string
+		for _, letter := range "abcdefghijklmnopqrstuvwxyz" {
+			keys = append(keys, f.key+string(letter))
+			must(f.cache.Set(f.ctx, f.key+string(letter), "old", Tags(f.key)))
+		}
+		f.equal(must(f.client.InvalidateTag(f.ctx, f.key, Over(time.Hour))), 0)
+		f.equal(len(must(f.cache.GetMany(f.ctx, keys...))) > len(keys)/2, true)
+		must(f.client.InvalidatePrefix(f.ctx, f.key, Over(time.Second)))
+		must(f.cache.Set(f.ctx, keys[0], "new"))
+		for began := time.Now(); len(must(f.cache.GetMany(f.ctx, keys...))) > 1; time.Sleep(50 * time.Millisecond) {
+			if time.Since(began) > time.Minute {
+				f.Fatal("the entries are still there")
+			}
+			f.cache.Touch(f.ctx, keys[1], time.Hour)
+		}
+		f.equal(must(f.cache.GetMany(f.ctx, keys...)), map[string]string{keys[0]: "new"})
 	})
 }
 

@@ -24,8 +24,29 @@ const (
 	maxRepeatAttempt = time.Minute
 )
 
-// pattern names the entries that an invalidation removes.
-type pattern struct{ prefix, tag string }
+// pattern names the entries that an invalidation removes, and says how quickly.
+type pattern struct {
+	prefix, tag string
+	over        time.Duration
+}
+
+// An InvalidateOption changes how [Client.InvalidateTag] and [Client.InvalidatePrefix] remove entries.
+type InvalidateOption func(*pattern)
+
+// Over spreads the misses over a second to an hour, to spare the database; 0 removes the entries at once. The call
+// does not wait for them, and counts only the strict and journaled entries, which go at once. A cluster takes 64 such
+// tags and prefixes, each until ten minutes after its end.
+func Over(d time.Duration) InvalidateOption { return func(p *pattern) { p.over = d } }
+
+func (p pattern) with(options []InvalidateOption) (pattern, error) {
+	for _, apply := range options {
+		apply(&p)
+	}
+	if p.over != 0 && (p.over < time.Second || p.over > time.Hour) {
+		return p, invalid("Over", "0, or a second to an hour", p.over)
+	}
+	return p, nil
+}
 
 // invalidation makes one call of an rpc that removes entries, and returns their number.
 type invalidation func(context.Context, pb.CacheServiceClient) (int, error)

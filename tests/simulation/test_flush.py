@@ -12,10 +12,13 @@ from cacheservice.errors import INVALIDATION_KEY, REFUSED, NoOwnerReachable, Res
 from cacheservice.node.cluster import flushes, succession
 from cacheservice.node.cluster.flushes import MAX_FLUSHES, MERGE_FLUSH_MS
 from cacheservice.node.operations import TO_LOAD, Get, GetResult, Increment, Set, Touch
+from cacheservice.node.outbox.messages import RegionsConfig
 from cacheservice.node.replication import flusher
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 from cacheservice.node.tasks import resolve
+from tests.simulation.regions.history import History
+from tests.simulation.regions.region import Region
 from tests.simulation.test_partitions import call, heal, isolate
 from tests.simulation.virtual_time import now, run
 from tests.simulation.world import NO_NAMESPACES, SimNode, World
@@ -291,7 +294,10 @@ def test_the_flush_of_the_losing_side_is_repeated_gradually(has_ended: bool) -> 
         await asyncio.sleep(1)
         carried = world.nodes["n1"].node.ownership.configuration.flushes
         assert {each.pattern for each in carried} == hosts.keys()
-        lost = min(carried, key=lambda each: each.elapsed_ms).pattern
+        _, lost, _, version, *_ = max(carried, key=lambda each: each.version)
+        assert all(
+            fence.version < version for host in world.nodes.values() for fence in host.node.shard.fences
+        )
         assert len(held_by(hosts[lost], lost)) > len(before[lost]) / 2
         await asyncio.sleep(60)
         assert not await hits(world, [*KEYS, *sides["n3"]])
@@ -340,13 +346,14 @@ def test_journaled_and_strict_entries_go_at_once(kind: FenceKind) -> None:
     simulate(story, namespaces=MIXED)
 
 
-def test_a_prefix_with_unavailable_keys_is_refused() -> None:
+@pytest.mark.parametrize(("kind", "pattern"), [(FenceKind.PREFIX, ""), (FenceKind.TAG, "t")])
+def test_a_pattern_with_unavailable_keys_is_refused(kind: FenceKind, pattern: str) -> None:
     async def story(world: World) -> None:
         world.crash("n2")
         world.crash("n3")
         await asyncio.sleep(20)
         with pytest.raises(NoOwnerReachable) as refusal:
-            await flush(world, 10)
+            await flush(world, 10, pattern, kind)
         assert refusal.value.metadata[INVALIDATION_KEY] == REFUSED
         assert not world.nodes["n1"].node.flusher.remaining_ms()
         await flush(world, 10, "page:")
@@ -364,8 +371,107 @@ def test_concurrent_flushes_begin_once_each_and_are_bounded() -> None:
         assert [type(each) for each in errors] == [ResourceExhausted] * 3
         carried = world.nodes["n2"].node.ownership.configuration.flushes
         assert len({each.pattern for each in carried}) == len(carried) == MAX_FLUSHES
-        await asyncio.sleep(6 + FENCE_MS / 1_000)
         await flush(world, 5)
+        await asyncio.sleep(6 + FENCE_MS / 1_000)
+        await flush(world, 5, "page:")
         assert len(world.nodes["n1"].node.ownership.configuration.flushes) == 1
 
     simulate(story)
+
+
+def simulate_regions(story: Callable[[Region, Region], Awaitable[None]]) -> None:
+    """Tells the story in two regions that copy KEYS, and have each written them with the tag "t"."""
+
+    async def once() -> None:
+        namespaces = Namespaces(by_name={"page": NamespacePolicy(regions=RegionMode.COPY)})
+        regions: dict[str, Region] = {}
+        for seed, (name, peer) in enumerate((("eu", "us"), ("us", "eu"))):
+            config = RegionsConfig(name, (peer,), 1 << 20, lingering_bytes=1 << 20, backup_bytes=1 << 20)
+            regions[name] = Region(
+                seed, config, regions, History(0), max_skew_ms=HOUR_MS, namespaces=namespaces
+            )
+            for node_id in ("n1", "n2"):
+                regions[name].start(node_id)
+        try:
+            for region in regions.values():
+                await region.until_whole(30)
+                await asyncio.sleep(15)
+                await write(region, KEYS, tags=("t",))
+            await asyncio.sleep(5)
+            await story(*regions.values())
+            assert not any(region.bugs for region in regions.values())
+        finally:
+            for region in regions.values():
+                region.stop()
+
+    run(once())
+
+
+@pytest.mark.parametrize(
+    ("kind", "pattern"), [(FenceKind.PREFIX, ""), (FenceKind.PREFIX, "page:"), (FenceKind.TAG, "t")]
+)
+def test_another_region_flushes_its_replicated_namespaces_gradually(kind: FenceKind, pattern: str) -> None:
+    async def story(eu: Region, us: Region) -> None:
+        await write(us, ["local:1"], tags=("t",))
+        began = await flush(eu, 60, pattern, kind)
+        await write(eu, ["page:later"], tags=("t",))
+        await asyncio.sleep(1)
+        assert [len(each.nodes["n2"].node.flusher.remaining_ms()) for each in (eu, us)] == [1, 1]
+        await asyncio.gather(check_ramp(eu, began, 60), check_ramp(us, began + 0.5, 60))
+        assert await hits(us, ["local:1", "page:later"]) == {"local:1", "page:later"}
+
+    simulate_regions(story)
+
+
+@pytest.mark.parametrize("cut_seconds", [0, 30])
+def test_touches_do_not_escape_through_another_region(cut_seconds: int) -> None:
+    async def story(eu: Region, us: Region) -> None:
+        eu.links["us"].is_cut = cut_seconds > 0
+        await flush(eu, 20)
+        await asyncio.sleep(1)
+        for region, keys in ((eu, KEYS[:100]), (us, KEYS[100:200])):
+            await asyncio.gather(*(call(region, "n1", Touch(key, HOUR_MS)) for key in keys))
+        await asyncio.sleep(cut_seconds)
+        eu.links["us"].is_cut = False
+        await asyncio.sleep(40)
+        assert not await hits(eu)
+        assert not await hits(us)
+
+    simulate_regions(story)
+
+
+def test_a_flush_that_is_repeated_after_a_merge_is_repeated_in_other_regions() -> None:
+    async def story(eu: Region, us: Region) -> None:
+        isolate(eu, "n1")
+        await asyncio.sleep(20)
+        for node_id in eu.nodes:
+            await flush(eu, 600, f"page:{node_id}", node_id=node_id)
+        await asyncio.sleep(5)
+        assert len(us.nodes["n1"].node.flusher.remaining_ms()) == 2
+        await heal(eu)
+        await asyncio.sleep(10)
+        assert len(us.nodes["n1"].node.flusher.remaining_ms()) == 3
+
+    simulate_regions(story)
+
+
+def test_a_gradual_flush_does_not_slow_down_an_unsent_plain_one() -> None:
+    async def story(eu: Region, us: Region) -> None:
+        eu.links["us"].refuses = True
+        await flush(eu, 0)
+        await flush(eu, 600)
+        eu.links["us"].refuses = False
+        await asyncio.sleep(15)
+        assert not await hits(us)
+
+    simulate_regions(story)
+
+
+def test_a_region_without_room_for_a_flush_removes_the_entries_at_once() -> None:
+    async def story(eu: Region, us: Region) -> None:
+        await asyncio.gather(*(flush(us, 600, f"local{each}:") for each in range(MAX_FLUSHES)))
+        await flush(eu, 600, "page:")
+        await asyncio.sleep(5)
+        assert not await hits(us)
+
+    simulate_regions(story)

@@ -451,17 +451,17 @@ class SyncClient(Generic[Value]):
         total: int | None = self._command(lambda cache: cache.incr(key, delta, **options))
         return total
 
-    def invalidate_tag(self, tag: str, *more: str) -> Invalidated:
-        """Removes all entries with any of up to 1,000 tags, on all nodes."""
-        return self._invalidate(lambda cache: cache.invalidate_tag(tag, *more))
+    def invalidate_tag(self, tag: str, *more: str, over: Duration = None) -> Invalidated:
+        """Removes all entries with any of up to 1,000 tags, on all nodes; see `Client.invalidate_tag`."""
+        return self._invalidate(lambda cache: cache.invalidate_tag(tag, *more, over=over))
 
-    def invalidate_prefix(self, prefix: str) -> Invalidated:
-        """Removes all entries whose key starts with `prefix`, on all nodes."""
-        return self._invalidate(lambda cache: cache.invalidate_prefix(prefix))
+    def invalidate_prefix(self, prefix: str, *, over: Duration = None) -> Invalidated:
+        """Removes all entries whose key starts with `prefix`, on all nodes; gradually with `over`."""
+        return self._invalidate(lambda cache: cache.invalidate_prefix(prefix, over=over))
 
-    def flush_all(self) -> Invalidated:
+    def flush_all(self, *, over: Duration = None) -> Invalidated:
         """Removes every entry of the cluster, for tests; see `Client.flush_all`."""
-        return self._invalidate(lambda cache: cache.flush_all())
+        return self._invalidate(lambda cache: cache.flush_all(over=over))
 
     def _invalidate(
         self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]

@@ -114,7 +114,9 @@ class CacheServicer:
     async def InvalidateTag(
         self, request: pb.InvalidateTagRequest, context: Context
     ) -> pb.InvalidateTagResponse:
-        done = await self._invalidate(FenceKind.TAG, decode.invalidated_tags(request), context)
+        done = await self._invalidate(
+            FenceKind.TAG, decode.invalidated_tags(request), request.over_seconds, context
+        )
         return pb.InvalidateTagResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
         )
@@ -122,16 +124,20 @@ class CacheServicer:
     async def InvalidatePrefix(
         self, request: pb.InvalidatePrefixRequest, context: Context
     ) -> pb.InvalidatePrefixResponse:
-        done = await self._invalidate(FenceKind.PREFIX, [decode.prefix(request.prefix)], context)
+        done = await self._invalidate(
+            FenceKind.PREFIX, [decode.prefix(request.prefix)], request.over_seconds, context
+        )
         return pb.InvalidatePrefixResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
         )
 
-    async def _invalidate(self, kind: FenceKind, patterns: list[str], context: Context) -> InvalidationResult:
+    async def _invalidate(
+        self, kind: FenceKind, patterns: list[str], over_seconds: float, context: Context
+    ) -> InvalidationResult:
         """Checks the right before the deadline, so that a call with an unknown deadline is a dry run."""
-        caller = caller_of(self._gateway, context)
+        over_ms, caller = decode.over_ms(over_seconds), caller_of(self._gateway, context)
         self._gateway.check_invalidation(caller, patterns)
-        return await resolve(self._gateway.invalidate(caller, kind, patterns, time_left_ms(context)))
+        return await resolve(self._gateway.invalidate(caller, kind, patterns, time_left_ms(context), over_ms))
 
     async def Scan(self, request: pb.ScanRequest, context: Context) -> pb.ScanResponse:
         caller = caller_of(self._gateway, context)

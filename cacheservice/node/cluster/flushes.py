@@ -46,9 +46,12 @@ def next_flushes(
 
 
 def fits(flushes: Sequence[Flush]) -> bool:
-    """Whether a configuration can carry all these flushes."""
-    size = sum(len(flush.pattern.encode()) for flush in flushes)
-    return len(flushes) <= MAX_FLUSHES and size <= MAX_PATTERN_BYTES
+    """Whether a configuration can carry all these flushes.
+
+    Those of all keys count separately, so that applications cannot use up the operator's room.
+    """
+    sizes = [len(flush.pattern.encode()) for flush in flushes if flush.pattern]
+    return max(len(sizes), len(flushes) - len(sizes)) <= MAX_FLUSHES and sum(sizes) <= MAX_PATTERN_BYTES
 
 
 def is_carried(flush: Flush) -> bool:

@@ -135,6 +135,8 @@ class Outbox:
         if slot is None:
             slot = table[row.name] = Slot(row, len(self.peers), lingers)
         else:
+            if row.over_ms and self.is_pending(slot):  # It must also stand for the invalidation before.
+                row = row.within(slot.row.over_ms)
             self._uncount(slot)
             slot.row, slot.is_committed = row, False
         if len(row.path) > 1:

@@ -10,7 +10,7 @@ from cacheservice.node.outbox.messages import BATCH_BYTES, BATCH_ROWS
 from cacheservice.node.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot
 from cacheservice.node.region_rows import TAG, VALUE, Row
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import Packed, split_value, tags_of, unpack, version_of
+from cacheservice.store import Packed, origin_of, split_value, tags_of, unpack, version_of
 
 MAX_ATTEMPTS: Final = 4
 """How often a value above BATCH_BYTES is sent. It may be too large for the receiver, or for a slow link."""
@@ -22,6 +22,11 @@ def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
     if stored is None or shard.fences.covers(key, stored):
         return None
     return shard.compression.decompress(stored)
+
+
+def may_leave(shard: Shard, key: str, packed: Packed) -> bool:
+    """Whether no flush covers the entry. In another region it would get a version above that flush."""
+    return not (shard.fences.ramps and shard.fences.flushed_by(key, tags_of(packed), origin_of(packed)))
 
 
 class Batch:
@@ -48,6 +53,8 @@ class Batch:
             packed: Packed | None = None
             if with_values:
                 packed = self._value_of(row, now) if earlier is None else earlier.packed
+            if packed is not None and not may_leave(self._shard, row.name, packed):
+                packed = None
             size = len(row.name) + (0 if packed is None else len(packed))
             is_full = len(self.rows) >= max_rows or (len(self.rows) > 0 and self.size + size > BATCH_BYTES)
             if is_full and not self._ends_within_transaction(row):

@@ -3,6 +3,9 @@
 That takes three steps in one term. All members stop the values that the rows cover from travelling (HOLD).
 Then the entries are removed. Then all members add the rows to their outboxes (SHARE). Without the first step,
 an outdated value could arrive just after the removal, and get a version above the fence.
+
+A gradual flush begins a term, in which the last step follows if all its members took part in the first.
+Its entries no longer travel (`may_leave`), and each region begins a flush of its own.
 """
 
 from __future__ import annotations
@@ -12,7 +15,14 @@ from collections.abc import Callable, Sequence
 from zlib import crc32
 
 from cacheservice.clock import Clock
-from cacheservice.errors import APPLIED, INVALIDATION_KEY, REFUSED, CacheServiceError, NotReady
+from cacheservice.errors import (
+    APPLIED,
+    INVALIDATION_KEY,
+    REFUSED,
+    CacheServiceError,
+    NotReady,
+    ResourceExhausted,
+)
 from cacheservice.names import DATABASE_0_TAG
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.peers import attempt_ms
@@ -24,7 +34,7 @@ from cacheservice.node.regions.arrival import is_repetition
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, Members
 from cacheservice.node.replication.invalidations import InvalidationResult, Invalidations
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import FLUSHED_KINDS, Fence, FenceKind
 
 RETRY_MS = 100
 
@@ -51,7 +61,9 @@ class RegionFences:
         self._invalidations = invalidations
         self._refill = refill
 
-    async def invalidate(self, kind: FenceKind, patterns: list[str], deadline: int) -> InvalidationResult:
+    async def invalidate(
+        self, kind: FenceKind, patterns: list[str], deadline: int, over_ms: int
+    ) -> InvalidationResult:
         """Executes a client's invalidation here, and queues it for the other regions."""
         row_kind, here, removed = PREFIX if kind is FenceKind.PREFIX else TAG, self._outbox.here, 0
         hold, outcome = self._shard.random.getrandbits(62), REFUSED
@@ -60,11 +72,16 @@ class RegionFences:
             try:
                 held = [Row(row_kind, pattern, 0, 0, here, hold, 2 * left_ms) for pattern in patterns]
                 await self._broadcast(Action.HOLD, held, term, deadline)
-                result = await self._invalidations.invalidate_here(kind, patterns, self._left_ms(deadline))
+                result = await self._invalidations.invalidate_here(
+                    kind, patterns, self._left_ms(deadline), over_ms
+                )
                 removed, outcome = removed + result.removed, APPLIED
                 stamps = {pattern: self._shard.next_version() for pattern in patterns}
-                rows = [Row(row_kind, pattern, stamp, stamp, here, hold) for pattern, stamp in stamps.items()]
-                await self._broadcast(Action.SHARE, rows, term, deadline)
+                rows = [
+                    Row(row_kind, pattern, stamp, stamp, here, hold, over_ms=over_ms)
+                    for pattern, stamp in stamps.items()
+                ]
+                await self._share(rows, term, deadline)
                 return InvalidationResult(removed, result.unreachable)
             except PeerUnreachable as failure:
                 if failure.node_id != self._members.node_id:
@@ -84,6 +101,11 @@ class RegionFences:
                 kind, stamp = PREFIX if fence.kind is FenceKind.PREFIX else TAG, self._shard.next_version()
                 name = DATABASE_0_TAG if fence.kind is FenceKind.DATABASE_0 else fence.pattern
                 outbox.share(outbox.add(Row(kind, name, stamp, stamp, outbox.here), self._clock.now_ms()))
+        for flush in self._invalidations.flusher.repeated():
+            if flush.kind in (FenceKind.TAG, FenceKind.PREFIX):
+                kind, stamp = PREFIX if flush.kind is FenceKind.PREFIX else TAG, self._shard.next_version()
+                row = Row(kind, flush.pattern, stamp, stamp, outbox.here, over_ms=flush.over_ms)
+                outbox.share(outbox.add(row, self._clock.now_ms()))
 
     async def apply(self, sent: Sequence[Row], timeout_ms: int) -> list[int]:
         """Applies another region's rows. Returns the positions of the gaps that are not repaired yet.
@@ -97,7 +119,7 @@ class RegionFences:
         refused = [position for index, position in enumerate(new) if index in unfinished]
         await self._remove([rows[each] for each in new], deadline)
         done = [row for position, row in enumerate(rows) if position not in refused]
-        await self._broadcast(Action.SHARE, done, term, deadline)
+        await self._share(done, term, deadline)
         if any(row.kind == GAP for row in done):
             for peer in self._outbox.peers:
                 self._refill(peer.name)
@@ -106,23 +128,38 @@ class RegionFences:
     def _held(self, row: Row, hold_ms: int) -> Row:
         """All attempts for a row share one hold, so that the successful one ends those of failed ones."""
         hold = row.stamp ^ crc32(row.path[0].encode())
-        return Row(row.kind, row.name, row.stamp, 0, row.path + self._outbox.here, hold, hold_ms)
+        path = row.path + self._outbox.here
+        return Row(row.kind, row.name, row.stamp, 0, path, hold, hold_ms, over_ms=row.over_ms)
 
     def _is_new(self, row: Row) -> bool:
         slot = self._outbox.slot_of(row)
         return slot is None or not is_repetition(row, slot.row)
 
     async def _remove(self, rows: list[Row], deadline: int) -> None:
-        patterns: dict[FenceKind, list[str]] = {}
+        patterns: dict[tuple[FenceKind, int], list[str]] = {}
         for row in rows:
             if row.kind == TAG:
                 kind = FenceKind.SHARED_DATABASE_0 if row.name == DATABASE_0_TAG else FenceKind.SHARED_TAG
-                patterns.setdefault(kind, []).append(row.name)
+                patterns.setdefault((kind, row.over_ms if kind in FLUSHED_KINDS else 0), []).append(row.name)
             elif row.kind == PREFIX and self._shard.namespaces.region_modes(row.name):
                 kind = FenceKind.PREFIX if ":" in row.name else FenceKind.SHARED_PREFIX
-                patterns.setdefault(kind, []).append(row.name)
-        invalidate, left_ms = self._invalidations.invalidate_here, self._left_ms(deadline)
-        await asyncio.gather(*(invalidate(kind, names, left_ms) for kind, names in patterns.items()))
+                patterns.setdefault((kind, row.over_ms), []).append(row.name)
+
+        async def remove(kind: FenceKind, over_ms: int, names: list[str]) -> None:
+            try:
+                await self._invalidations.invalidate_here(kind, names, self._left_ms(deadline), over_ms)
+            except ResourceExhausted:  # Waiting for other flushes to end would hold up all later rows.
+                if not over_ms:
+                    raise
+                await remove(kind, 0, names)
+
+        await asyncio.gather(*(remove(*group, names) for group, names in patterns.items()))
+
+    async def _share(self, rows: list[Row], held_in: int, deadline: int) -> None:
+        current = self._members.ownership.configuration
+        have_all_held = all(seat.joined <= held_in for seat in current.seats.values())
+        term = current.term if have_all_held and any(row.over_ms for row in rows) else held_in
+        await self._broadcast(Action.SHARE, rows, term, deadline)
 
     async def _broadcast(self, action: Action, rows: list[Row], term: int, deadline: int) -> set[int]:
         """Returns the positions of the rows that any member has refused."""

@@ -13,7 +13,7 @@ from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.outbox.messages import BATCH_BYTES, BATCH_ROWS, Action, Cursor, Request, Response
 from cacheservice.node.outbox.outbox import PENDING, Outbox, Slot
 from cacheservice.node.region_rows import VALUE, WARMING, Row
-from cacheservice.node.regions.batch import valid_entry
+from cacheservice.node.regions.batch import may_leave, valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
@@ -145,7 +145,7 @@ class Warming:
         size, now = 0, self._clock.now_ms()
         for offset, key in enumerate(keys[cursor.offset :], cursor.offset):
             packed = valid_entry(self._shard, key, now) if self._may_travel(key) else None
-            if packed is not None and len(packed) <= MAX_ENTRY_BYTES:
+            if packed is not None and len(packed) <= MAX_ENTRY_BYTES and may_leave(self._shard, key, packed):
                 size += len(key) + len(packed)
                 if len(entries) == BATCH_ROWS or (entries and size > BATCH_BYTES):
                     return Response(entries=entries, cursor=cursor._replace(offset=offset))

@@ -8,19 +8,22 @@ the end. Only volatile keys are covered.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from math import inf
 
 from cacheservice.clock import Clock
-from cacheservice.errors import INVALIDATION_KEY, REFUSED, NotReady, ResourceExhausted
+from cacheservice.errors import NotReady, ResourceExhausted, format_key
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Flush
 from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, estimated, fits, is_carried
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import FENCE_MS, FLUSHED_KINDS, Fence, Ramp
+from cacheservice.node.shard.tombstones import FENCE_MS, FLUSHED_KINDS, Fence, Ramp, plain_kind
 from cacheservice.store.bounds import REMOVALS_PER_STEP
+
+_log = logging.getLogger(__name__)
 
 SLOT_MS = 100
 """The keys whose moments fall into one such interval are removed together."""
@@ -114,6 +117,16 @@ class Flusher:
         agreed = (flush._replace(elapsed_ms=now - began) for flush, began in self._began.items())
         return (*agreed, *(flush for flushes in self._requested.values() for flush in flushes))
 
+    def repeated(self) -> list[Flush]:
+        """While a term begins, returns the clients' flushes that begin again because this side lost."""
+        ownership = self._ownership
+        requests = {flush.request for flush in ownership.served_under.flushes if flush.request}
+        return [
+            flush
+            for flush in ownership.configuration.flushes
+            if ownership.joined and flush.version == ownership.first_version and flush.request in requests
+        ]
+
     # Beginning a flush.
 
     def _check_room(self, flushes: Sequence[Flush]) -> None:
@@ -121,13 +134,12 @@ class Flusher:
         carried = {flush.version for flush in self._ownership.configuration.flushes}
         others = [flush for flush in self.report() if flush.version in carried and is_carried(flush)]
         if not fits([*others, *flushes]):
-            bound = f"at most {MAX_FLUSHES} tags and prefixes of {MAX_PATTERN_BYTES:,} bytes in all"
+            bound = f"at most {MAX_FLUSHES}, with {MAX_PATTERN_BYTES:,} bytes of tags and prefixes"
             raise ResourceExhausted(
-                f"not invalidated: gradual flushes may have {bound}. {len(others)} are in progress or have "
-                f"ended in the last {FENCE_MS // 60_000} minutes; retry later, or invalidate at once",
+                f"no flush has begun: gradual flushes must be {bound}. {len(others)} are in progress or "
+                f"have ended in the last {FENCE_MS // 60_000} minutes; retry later, or invalidate at once",
                 field="over_seconds",
                 bound=bound,
-                **{INVALIDATION_KEY: REFUSED},
             )
 
     async def begin(self, flushes: list[Flush], deadline: int) -> None:
@@ -163,6 +175,11 @@ class Flusher:
             if is_new:
                 self._running[flush] = None
                 self._shard.settling.invalidated(_ramp(flush, began).fence)
+                if (left_ms := began + flush.over_ms - now) > 0:
+                    name = f"{plain_kind(flush.kind).name.lower()} {format_key(flush.pattern)}"
+                    _log.info(
+                        "flushing %s for %.0f s", name if flush.pattern else "all keys", left_ms / 1_000
+                    )
             if is_new or (flush in self._running and began < self._began[flush] - TOLERANCE_MS):
                 self._began[flush] = began
                 self._has_overdue |= began < now

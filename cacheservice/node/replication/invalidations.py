@@ -111,7 +111,7 @@ class Invalidations:
         self.sender = sender
         self.flusher = Flusher(shard, clock, ownership, agreement, self._remove)
         self.in_all_regions: (
-            Callable[[FenceKind, list[str], int], Coroutine[Any, Any, InvalidationResult]] | None
+            Callable[[FenceKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]] | None
         ) = None
         """`RegionFences.invalidate`; None unless there are other regions."""
         self._forward_timeout_ms = forward_timeout_ms
@@ -184,7 +184,7 @@ class Invalidations:
         patterns = [patterns] if isinstance(patterns, str) else list(patterns)
         prefixes = patterns if kind is FenceKind.PREFIX else [""]
         if self.in_all_regions is not None and any(map(self._shard.namespaces.region_modes, prefixes)):
-            return self.in_all_regions(kind, patterns, self._clock.now_ms() + timeout_ms)
+            return self.in_all_regions(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
         return self.invalidate_here(kind, patterns, timeout_ms, over_ms)
 
     def invalidate_here(
@@ -199,19 +199,28 @@ class Invalidations:
     async def _flush(
         self, kind: FenceKind, patterns: list[str], over_ms: int, timeout_ms: int, deadline: int
     ) -> InvalidationResult:
-        """Begins a gradual flush of the volatile entries, and removes the others at once."""
+        """Removes the entries that are not volatile at once, and begins a gradual flush of the others.
+
+        In this order, clients that repeat a failed call do not fill the configuration with flushes.
+        """
         gradual = [Fence(FLUSHED_KINDS[kind], pattern, 0) for pattern in dict.fromkeys(patterns)]
-        durable = [Fence(_DURABLE_KINDS[kind], pattern, 0) for pattern in patterns if kind in _DURABLE_KINDS]
-        with before_fence():  # As in `_invalidate`, a tag's volatile entries go even if others are away.
+        with before_fence():
             self._require_available(gradual)
-            self._require_available(durable if kind is FenceKind.PREFIX else [])
+        result, durable = InvalidationResult(0, tuple(self.recently_dead())), _DURABLE_KINDS.get(kind)
+        has_durable = any(self._covered(Fence(durable, each, 0)) for each in patterns if durable)
+        if durable and has_durable:
+            result = await self._invalidate(durable, patterns, timeout_ms, deadline)
         request = self._shard.random.randrange(1, 1 << 62)
-        if covering := list(filter(self._covered, gradual)):
-            flushes = [Flush(kind, fence.pattern, over_ms, request=request) for fence in covering]
-            await self.flusher.begin(flushes, deadline - timeout_ms // 10)
-        if any(map(self._covered, durable)):
-            return await self._invalidate(durable[0].kind, patterns, timeout_ms, deadline)
-        return InvalidationResult(0, tuple(self.recently_dead()))
+        flushes = [
+            Flush(kind, each.pattern, over_ms, 0, 0, request) for each in filter(self._covered, gradual)
+        ]
+        try:
+            if flushes:
+                await self.flusher.begin(flushes, deadline - timeout_ms // 10)
+        except CacheServiceError as error:  # No client needs to hold back its writes for volatile keys.
+            error.metadata[INVALIDATION_KEY] = APPLIED if has_durable else REFUSED
+            raise
+        return result
 
     async def _invalidate(
         self, kind: FenceKind, patterns: list[str], timeout_ms: int, deadline: int

@@ -10,6 +10,7 @@ from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDe
 from cacheservice.limits import (
     MAX_BATCH,
     MAX_COLLECTION_BYTES,
+    MAX_FLUSH_SECONDS,
     MAX_INVALIDATED_TAGS,
     MAX_KEY_BYTES,
     MAX_TAG_BYTES,
@@ -407,6 +408,12 @@ def _check_tag(field: str, kind: str, tag: str) -> None:
     if not 1 <= len(tag.encode()) <= MAX_TAG_BYTES or "\0" in tag:
         bound = f"{kind}1 to {MAX_TAG_BYTES} bytes of UTF-8 without NUL"
         raise InvalidArgument.of(field, bound, f"{tag[:32]!r}, {len(tag.encode())} bytes")
+
+
+def over_ms(seconds: float) -> int:
+    if seconds and not 1 <= seconds <= MAX_FLUSH_SECONDS:
+        raise InvalidArgument.of("over_seconds", f"0, or 1 to {MAX_FLUSH_SECONDS}", f"{seconds:g}")
+    return round(seconds * 1_000)
 
 
 def drain_seconds(request: admin_pb2.DrainRequest) -> float:

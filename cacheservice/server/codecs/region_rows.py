@@ -8,6 +8,7 @@ from typing import Final
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
 from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_FLUSH_SECONDS
 from cacheservice.node.region_rows import Row
 from cacheservice.server.codecs.columns import listed
 from cacheservice.v1 import peer_pb2
@@ -28,10 +29,19 @@ def fill(message: peer_pb2.RegionRows, rows: Sequence[Row | None]) -> None:
         if row is None:
             indexes.append(0)
             continue
-        if last is None or row.kind != last.kind or row.path is not last.path or row.known is not last.known:
-            last, index = row, shapes.setdefault((row.kind, row.path, row.known), len(shapes) + 1)
+        if (
+            last is None
+            or row.kind != last.kind
+            or row.path is not last.path
+            or row.known is not last.known
+            or row.over_ms != last.over_ms
+        ):
+            last, index = (
+                row,
+                shapes.setdefault((row.kind, row.path, row.known, row.over_ms), len(shapes) + 1),
+            )
             if index > len(message.shapes):
-                message.shapes.add(kind=row.kind, path=row.path, known=row.known)
+                message.shapes.add(kind=row.kind, path=row.path, known=row.known, over_ms=row.over_ms)
         indexes.append(index)
         write_i64_be(numbers, row.stamp)
         write_i64_be(numbers, row.written)
@@ -61,9 +71,8 @@ def from_proto(message: peer_pb2.RegionRows, names: Sequence[str], max_kind: int
         shape = shapes[index - 1]
         stamp, written = read_i64_be(numbers, at), read_i64_be(numbers, at + 8)
         version, serial = read_i64_be(numbers, at + 16), read_i64_be(numbers, at + 24)
-        rows.append(
-            Row(shape.kind, names[position], stamp, written, shape.path, version, serial, shape.known)
-        )
+        name, path = names[position], shape.path
+        rows.append(Row(shape.kind, name, stamp, written, path, version, serial, shape.known, shape.over_ms))
         at += _ROW_BYTES
     return rows
 
@@ -75,4 +84,8 @@ def _shape(message: peer_pb2.RegionRowShape, max_kind: int) -> Row:
     are_names = all(0 < len(name) <= MAX_NAME_LENGTH for name in path + known)
     if not (are_names and 0 < len(path) <= MAX_REGIONS and len(known) <= MAX_REGIONS):
         raise InvalidArgument.of("rows.shapes.path", f"1 to {MAX_REGIONS} names of regions", "others")
-    return Row(message.kind, "", 0, 0, path, known=known)
+    if message.over_ms > MAX_FLUSH_SECONDS * 1_000:
+        raise InvalidArgument.of(
+            "rows.shapes.over_ms", f"at most {MAX_FLUSH_SECONDS}000", str(message.over_ms)
+        )
+    return Row(message.kind, "", 0, 0, path, known=known, over_ms=message.over_ms)

@@ -76,6 +76,7 @@ class AdminServicer:
         stores = list(parts.values())
         usage = await self._node.sweeps.usage(MAX_REPORTED_NAMESPACES)
         leases = self._node.shard.leases.stats
+        flushing_ms = self._node.flusher.remaining_ms()
         return pb.StatsResponse(
             node_id=self._settings.node_id,
             uptime_seconds=(self._clock.now_ms() - self._started) / 1_000,
@@ -119,6 +120,8 @@ class AdminServicer:
             ],
             slow_calls=self._slow_calls(),
             regions=self._regions(),
+            flushes=len(flushing_ms),
+            flush_remaining_seconds=max(flushing_ms, default=0) / 1_000,
             ring_epoch=self._node.ring_epoch(),
         )
 
@@ -134,8 +137,8 @@ class AdminServicer:
         if request.cluster_id != self._settings.cluster_id:
             raise ClusterIdMismatch.of(self._settings.cluster_id, request.cluster_id)
         caller = self._gateway.authenticate(context.peer_names, context.headers.get("authorization", ""), "")
-        timeout_ms = time_left_ms(context)
-        done = await resolve(self._gateway.invalidate(caller, FenceKind.PREFIX, [""], timeout_ms))
+        over_ms, timeout_ms = decode.over_ms(request.over_seconds), time_left_ms(context)
+        done = await resolve(self._gateway.invalidate(caller, FenceKind.PREFIX, [""], timeout_ms, over_ms))
         return pb.FlushResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._node.ring_epoch()
         )

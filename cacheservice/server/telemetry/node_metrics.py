@@ -433,6 +433,12 @@ class NodeMetrics:
             "Keys whose latest state a replica may have missed, and has yet to receive.",
             len(replicator.hints),
         )
+        series.gauge(
+            "cacheservice.flush.active",
+            "{flush}",
+            "Gradual flushes in progress.",
+            len(self._node.flusher.remaining_ms()),
+        )
         series.counter(
             "cacheservice.retry.replayed",
             "{write}",

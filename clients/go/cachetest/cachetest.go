@@ -2,7 +2,8 @@
 //
 // The real client talks to it, without a network. In a [testing/synctest] bubble, time.Sleep lets entries, leases and
 // locks expire at once. The fake passes the same contract tests as a cluster. It has no collections, topics, scans,
-// eviction, early refresh, pause after failed loads, access control or namespace settings.
+// eviction, early refresh, pause after failed loads, access control, namespace settings or limit on the number of
+// gradual flushes.
 package cachetest
 
 import (
@@ -97,7 +98,7 @@ func (s *service) InvalidateTag(_ context.Context, r *pb.InvalidateTagRequest) (
 	if s.down.Load() {
 		return nil, errDown
 	}
-	removed := s.store.invalidate(func(_ string, tags []string) bool {
+	removed := s.store.invalidate(r.OverSeconds, func(_ string, tags []string) bool {
 		return slices.ContainsFunc(tags, func(tag string) bool { return tag == r.Tag || slices.Contains(r.Tags, tag) })
 	})
 	return &pb.InvalidateTagResponse{Removed: removed}, nil
@@ -107,7 +108,7 @@ func (s *service) InvalidatePrefix(_ context.Context, r *pb.InvalidatePrefixRequ
 	if s.down.Load() {
 		return nil, errDown
 	}
-	removed := s.store.invalidate(func(key string, _ []string) bool { return strings.HasPrefix(key, r.Prefix) })
+	removed := s.store.invalidate(r.OverSeconds, func(key string, _ []string) bool { return strings.HasPrefix(key, r.Prefix) })
 	return &pb.InvalidatePrefixResponse{Removed: removed}, nil
 }
 

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
 	"math"
 	"slices"
 	"strconv"
@@ -38,6 +40,7 @@ type entry struct {
 	version uint64
 	written time.Time
 	fullAt  time.Time // Of a token bucket.
+	flushAt time.Time // Its moment in a gradual flush. Edits keep it.
 }
 
 type lease struct {
@@ -98,7 +101,7 @@ func (s *store) execute(operation *pb.KeyOperation, requestID uint64) (result *p
 
 // read describes the entry, which may be nil.
 func (e *entry) read(loadFailed bool) *pb.GetResponse {
-	if e != nil {
+	if e != nil && (e.flushAt.IsZero() || time.Now().Before(e.flushAt)) {
 		found := &pb.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_HIT, Value: e.Value, Version: e.version}
 		switch left := e.TtlSeconds - time.Since(e.written).Seconds(); {
 		case e.TtlSeconds == 0 || left > 0:
@@ -184,10 +187,14 @@ func (s *store) release(r *pb.ReleaseLeaseRequest) *pb.KeyResult_Release {
 	return &pb.KeyResult_Release{Release: response}
 }
 
-func (s *store) put(r *pb.SetRequest) *entry {
+// put stores an entry. If it derives from another, source is that one.
+func (s *store) put(r *pb.SetRequest, source *entry) *entry {
 	s.endLease(r.Key)
 	s.version++
 	s.entries[r.Key] = &entry{SetRequest: r, version: s.version, written: time.Now()}
+	if source != nil {
+		s.entries[r.Key].flushAt = source.flushAt
+	}
 	return s.entries[r.Key]
 }
 
@@ -208,7 +215,11 @@ func (s *store) set(r *pb.SetRequest) (*pb.KeyResult_Set, error) {
 		if r.Absent {
 			r.TtlSeconds = cmp.Or(r.TtlSeconds, absentTTL.Seconds())
 		}
-		response.Outcome, response.Version = pb.SetOutcome_SET_OUTCOME_STORED, s.put(r).version
+		var source *entry
+		if r.GetIfPresent() || compares {
+			source = s.live(r.Key)
+		}
+		response.Outcome, response.Version = pb.SetOutcome_SET_OUTCOME_STORED, s.put(r, source).version
 	}
 	if held != nil {
 		s.endLease(r.Key)
@@ -237,7 +248,7 @@ func (s *store) touch(r *pb.TouchRequest) *pb.KeyResult_Touch {
 	response := &pb.TouchResponse{Outcome: pb.TouchOutcome_TOUCH_OUTCOME_NOT_FOUND}
 	if e := s.live(r.Key); e != nil {
 		e.TtlSeconds = r.TtlSeconds
-		response.Outcome, response.Version = pb.TouchOutcome_TOUCH_OUTCOME_TOUCHED, s.put(e.SetRequest).version
+		response.Outcome, response.Version = pb.TouchOutcome_TOUCH_OUTCOME_TOUCHED, s.put(e.SetRequest, e).version
 	}
 	return &pb.KeyResult_Touch{Touch: response}
 }
@@ -255,7 +266,7 @@ func (s *store) increment(r *pb.IncrementRequest) (_ *pb.KeyResult_Increment, er
 		return nil, failure(codes.FailedPrecondition, "COUNTER_OVERFLOW", "the sum is beyond int64")
 	}
 	next.Value = strconv.AppendInt(nil, sum, 10)
-	return &pb.KeyResult_Increment{Increment: &pb.IncrementResponse{Value: sum, Version: s.put(next).version}}, nil
+	return &pb.KeyResult_Increment{Increment: &pb.IncrementResponse{Value: sum, Version: s.put(next, s.live(r.Key)).version}}, nil
 }
 
 func (s *store) rateLimit(r *pb.RateLimitRequest) (*pb.KeyResult_RateLimit, error) {
@@ -273,17 +284,23 @@ func (s *store) rateLimit(r *pb.RateLimitRequest) (*pb.KeyResult_RateLimit, erro
 	response := &pb.RateLimitResponse{Allowed: used+cost <= size, RetryAfterSeconds: max(0, used+cost-size).Seconds()}
 	if response.Allowed && cost > 0 {
 		used += cost
-		s.put(&pb.SetRequest{Key: r.Key, TtlSeconds: used.Seconds()}).fullAt = now.Add(used)
+		s.put(&pb.SetRequest{Key: r.Key, TtlSeconds: used.Seconds()}, s.live(r.Key)).fullAt = now.Add(used)
 	}
 	response.Remaining, response.ResetAfterSeconds = uint32((size-used)/perToken), used.Seconds()
 	return &pb.KeyResult_RateLimit{RateLimit: response}, nil
 }
 
-func (s *store) invalidate(matches matcher) (removed uint64) {
+func (s *store) invalidate(overSeconds float64, matches matcher) (removed uint64) {
 	s.Lock()
 	defer s.Unlock()
 	for key, e := range s.entries {
-		if matches(key, e.Tags) {
+		if matches(key, e.Tags) && overSeconds > 0 {
+			hash := sha256.Sum256([]byte(key))
+			delay := overSeconds * float64(binary.BigEndian.Uint32(hash[:])) / math.MaxUint32
+			if at := time.Now().Add(time.Duration(delay * 1e9)); e.flushAt.IsZero() || at.Before(e.flushAt) {
+				e.flushAt = at
+			}
+		} else if matches(key, e.Tags) {
 			if e.read(true).Version != 0 {
 				removed++
 			}

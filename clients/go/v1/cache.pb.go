@@ -4706,7 +4706,14 @@ type InvalidateTagRequest struct {
 	Tag string `protobuf:"bytes,1,opt,name=tag,proto3" json:"tag,omitempty"`
 	// Instead of `tag`, up to 1,000 tags, which share the calls between the nodes. Entries with any of them are
 	// removed. After an error, some of the tags may have been invalidated.
-	Tags          []string `protobuf:"bytes,2,rep,name=tags,proto3" json:"tags,omitempty"`
+	Tags []string `protobuf:"bytes,2,rep,name=tags,proto3" json:"tags,omitempty"`
+	// 0 removes the entries at once. 1 to 3,600 begins a gradual flush: within that time, each entry that was written
+	// before the call becomes a miss, at a moment that its key's hash gives. The call does not wait for that, and
+	// `removed` counts only the entries of Topology.protected_keys, which go at once.
+	//
+	// Fails with RESOURCE_EXHAUSTED if more than 64 tags and prefixes, or 16 KiB of them, would be in flushes that
+	// are in progress or have ended in the last ten minutes. After any error, the flush may not have begun.
+	OverSeconds   float64 `protobuf:"fixed64,3,opt,name=over_seconds,json=overSeconds,proto3" json:"over_seconds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4753,6 +4760,13 @@ func (x *InvalidateTagRequest) GetTags() []string {
 		return x.Tags
 	}
 	return nil
+}
+
+func (x *InvalidateTagRequest) GetOverSeconds() float64 {
+	if x != nil {
+		return x.OverSeconds
+	}
+	return 0
 }
 
 // The result of InvalidateTag.
@@ -4823,7 +4837,9 @@ func (x *InvalidateTagResponse) GetRingEpoch() uint64 {
 type InvalidatePrefixRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The prefix, 1 to 1,024 bytes. To remove everything, use AdminService.Flush.
-	Prefix        string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// As InvalidateTagRequest.over_seconds.
+	OverSeconds   float64 `protobuf:"fixed64,2,opt,name=over_seconds,json=overSeconds,proto3" json:"over_seconds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4863,6 +4879,13 @@ func (x *InvalidatePrefixRequest) GetPrefix() string {
 		return x.Prefix
 	}
 	return ""
+}
+
+func (x *InvalidatePrefixRequest) GetOverSeconds() float64 {
+	if x != nil {
+		return x.OverSeconds
+	}
+	return 0
 }
 
 // The result of InvalidatePrefix.
@@ -5857,17 +5880,19 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x15StrictNamespacesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01B\a\n" +
-	"\x05event\"<\n" +
+	"\x05event\"_\n" +
 	"\x14InvalidateTagRequest\x12\x10\n" +
 	"\x03tag\x18\x01 \x01(\tR\x03tag\x12\x12\n" +
-	"\x04tags\x18\x02 \x03(\tR\x04tags\"r\n" +
+	"\x04tags\x18\x02 \x03(\tR\x04tags\x12!\n" +
+	"\fover_seconds\x18\x03 \x01(\x01R\voverSeconds\"r\n" +
 	"\x15InvalidateTagResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\tR\vunreachable\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"1\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"T\n" +
 	"\x17InvalidatePrefixRequest\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\tR\x06prefix\"u\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
+	"\fover_seconds\x18\x02 \x01(\x01R\voverSeconds\"u\n" +
 	"\x18InvalidatePrefixResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\tR\vunreachable\x12\x1d\n" +

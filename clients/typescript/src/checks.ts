@@ -44,6 +44,11 @@ export function seconds(field: string, ms?: number): number {
   return duration(field, ms) / 1000;
 }
 
+/** Checks the duration of a gradual flush in milliseconds, and returns it in seconds. */
+export function overSeconds(ms = 0): number {
+  return ms === 0 ? 0 : duration("overMs", ms, 1000, 3_600_000) / 1000;
+}
+
 export function uint32(field: string, value: number): number {
   if (Number.isInteger(value) && value >= 0 && value < 2 ** 32) return value;
   throw invalid(field, "an integer from 0 to 2^32 - 1", value);

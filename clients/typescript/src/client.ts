@@ -13,6 +13,7 @@ import type {
   ClientOptions,
   DeleteOptions,
   IncrementOptions,
+  InvalidateOptions,
   LoadOptions,
   LockOptions,
   RateLimitOptions,
@@ -187,18 +188,20 @@ export class Cache<T = unknown> {
   }
 
   /** Removes all entries with the tag from all nodes, and returns their number. */
-  invalidateTag(tag: string, options: CallOptions = {}): Promise<number> {
+  invalidateTag(tag: string, options: InvalidateOptions = {}): Promise<number> {
     return this.#call("invalidate_tag", options, (scope) => {
       check.tag(tag);
-      return this.#invalidate("", tag, scope, (stub, ...rest) => stub.invalidateTag({ tag, tags: [] }, ...rest));
+      const request = { tag, tags: [], overSeconds: check.overSeconds(options.overMs) };
+      return this.#invalidate("", request, scope, (stub, ...rest) => stub.invalidateTag(request, ...rest));
     });
   }
 
   /** Removes all entries whose keys start with the non-empty prefix from all nodes, and returns their number. */
-  invalidatePrefix(prefix: string, options: CallOptions = {}): Promise<number> {
+  invalidatePrefix(prefix: string, options: InvalidateOptions = {}): Promise<number> {
     return this.#call("invalidate_prefix", options, (scope) => {
       check.text("prefix", prefix);
-      return this.#invalidate(prefix, "", scope, (stub, ...rest) => stub.invalidatePrefix({ prefix }, ...rest));
+      const request = { prefix, overSeconds: check.overSeconds(options.overMs) };
+      return this.#invalidate(prefix, request, scope, (stub, ...rest) => stub.invalidatePrefix(request, ...rest));
     });
   }
 
@@ -281,8 +284,8 @@ export class Cache<T = unknown> {
     return result[kind]!;
   }
 
-  async #invalidate(prefix: string, tag: string, scope: Scope, invoke: Invoke<{ removed: bigint }>): Promise<number> {
-    const request = { kind: "unary", invoke, name: JSON.stringify([prefix, tag]) } as const;
+  async #invalidate(prefix: string, sent: object, scope: Scope, invoke: Invoke<{ removed: bigint }>): Promise<number> {
+    const request = { kind: "unary", invoke, name: JSON.stringify(sent) } as const;
     const response = await this.core.router.submit<{ removed: bigint }>(prefix, request, Effect.Invalidation, scope);
     return Number(response.removed);
   }

@@ -42,6 +42,15 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+export interface InvalidateOptions extends CallOptions {
+  /**
+   * Spreads the misses over a second to an hour, to spare the database. The call does not wait for them, and counts
+   * only the strict and journaled entries, which go at once. A cluster takes 64 such tags and prefixes, each until ten
+   * minutes after its end.
+   */
+  overMs?: number;
+}
+
 /** Durations are 0 to ten years. */
 export interface WriteOptions extends CallOptions {
   /** How long the entry is fresh. 0 or absent means the namespace's default, or else no expiry. */

@@ -31,6 +31,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
     staleMs: request.stale_ms,
     staleIfErrorMs: request.stale_if_error_ms,
     absentTtlMs: request.absent_ttl_ms,
+    overMs: request.over_ms,
     tags: request.tags,
     ifAbsent: request.if_absent,
     ifPresent: request.if_present,

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -121,6 +123,42 @@ def test_flush_removes_everything_if_the_cluster_is_named(cache: SyncClient, tar
     assert cache.get("other") is None
 
 
+def test_flush_warns_of_the_reads_before_the_confirmation(cache: SyncClient, target: tuple[str, str]) -> None:
+    cache.set("cli:a", b"v")
+    with ThreadPoolExecutor() as pool:
+        flushing = pool.submit(cli, "flush", *target)
+        while not flushing.done():
+            assert cache.get("cli:a") == b"v"
+    done = flushing.result()
+    assert done.exit_code == 2
+    assert re.match(
+        r"warning: the cache answers [\d,]+ reads? a second.*--over 10m.\nerror: nothing", done.stderr
+    )
+
+
+def test_gradual_flushes_show_in_stats(tmp_path: Path) -> None:
+    namespaces = {"cart": {"journal": "write"}}
+    with (
+        ProcessCluster(1, data_dir=tmp_path, namespaces=namespaces) as cluster,
+        SyncClient(cluster.addresses, timeout=30) as cache,
+    ):
+        target, keys = ("--target", cluster.addresses[0]), [f"cli:{number}" for number in range(50)]
+        cache.set_many(dict.fromkeys([*keys, "cart:1"], b"v"))
+        done = cli("flush", "--cluster-id", "cacheservice", "--over", "1h", *target)
+        assert (done.exit_code, done.stderr) == (0, "")
+        assert done.stdout.splitlines() == [
+            "the entries will be removed over the next 1h",
+            "removed 1 entry at once (journaled or strict)",
+        ]
+        assert cli("invalidate", "--tag", "t", "--over", "10m", *target).exit_code == 0
+        [figures] = figures_of(*target).values()
+        assert figures["flushes"] == 2
+        assert 600 < figures["flush_remaining_seconds"] <= 3_600
+        assert len(cache.get_many(keys)) > len(keys) / 2
+        cache.flush_all(over=1)
+        wait_until(lambda: not cache.get_many(keys), "the end of the flush")
+
+
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
@@ -129,6 +167,7 @@ def test_flush_removes_everything_if_the_cluster_is_named(cache: SyncClient, tar
         (["invalidate", "--prefix", ""], 1, "prefix must be"),
         (["invalidate", "--tag", "x" * 200], 1, "tag must be"),
         (["flush"], 2, "--cluster-id"),
+        (["flush", "--cluster-id", "cacheservice", "--over", "2h"], 2, "'--over': must be from 1s to 1h"),
         (["scan", "--limit", "0"], 2, "--limit"),
         (["scan", "a", "--prefix", "b"], 2, "--prefix"),
         (["scan", "x" * 2_000], 1, "prefix must be"),

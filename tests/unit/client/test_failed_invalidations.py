@@ -31,7 +31,7 @@ class Coordinator:
 
     async def _invalidate(self, *arguments: Any) -> Any:
         self.calls += 1
-        self.attempts.append((asyncio.get_running_loop().time(), arguments[-1] / 1_000))
+        self.attempts.append((asyncio.get_running_loop().time(), arguments[2] / 1_000))
         executing = self._execute(*arguments)  # Its deadline counts from here.
         try:
             await asyncio.sleep(self.seconds)

@@ -40,6 +40,7 @@ type request struct {
 	Stale         int     `json:"stale_ms"`
 	StaleIfError  int     `json:"stale_if_error_ms"`
 	AbsentTTL     int     `json:"absent_ttl_ms"`
+	Over          int     `json:"over_ms"`
 }
 
 type loaderError struct{ error }
@@ -113,9 +114,9 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 	case "delete_many":
 		return cache.DeleteMany(ctx, r.Keys...)
 	case "invalidate_tag":
-		return client.InvalidateTag(ctx, r.Tag)
+		return client.InvalidateTag(ctx, r.Tag, cacheservice.Over(ms(r.Over)))
 	case "invalidate_prefix":
-		return client.InvalidatePrefix(ctx, r.Prefix)
+		return client.InvalidatePrefix(ctx, r.Prefix, cacheservice.Over(ms(r.Over)))
 	case "rate_limit":
 		decision, err := client.RateLimit(ctx, r.Key, cacheservice.Limit{Rate: r.Limit, Period: ms(r.Period)}, 1)
 		return map[string]any{"allowed": decision.Allowed, "remaining": decision.Remaining}, err

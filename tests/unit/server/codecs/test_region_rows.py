@@ -28,6 +28,13 @@ def test_rows_reach_a_replica_with_their_changes(rows: list[Row | None]) -> None
     assert message.HasField("region_rows") == any(rows)
 
 
+def test_invalidations_keep_their_durations() -> None:
+    message, path = RegionRows(), ("eu",)
+    rows = [Row(TAG, "t", 1, 1, path, over_ms=over_ms) for over_ms in (0, 1_000, 0, 3_600_000)]
+    region_rows.fill(message, rows)
+    assert region_rows.from_proto(message, ["t"] * 4, TAG) == rows
+
+
 @pytest.mark.parametrize(
     "damage",
     [
@@ -36,6 +43,7 @@ def test_rows_reach_a_replica_with_their_changes(rows: list[Row | None]) -> None
         {"numbers": bytes(31)},
         {"numbers": b"\xff" * 32},
         {"shapes": [RegionRowShape()]},
+        {"shapes": [RegionRowShape(path=["eu"], over_ms=3_600_001)]},
         {"shapes": [RegionRowShape(kind=TAG, path=["eu"])]},
     ],
 )

@@ -438,6 +438,7 @@ export interface WatchResponse_StrictNamespacesEntry {
 export interface InvalidateTagRequest {
   tag: string;
   tags: string[];
+  overSeconds: number;
 }
 
 export interface InvalidateTagResponse {
@@ -448,6 +449,7 @@ export interface InvalidateTagResponse {
 
 export interface InvalidatePrefixRequest {
   prefix: string;
+  overSeconds: number;
 }
 
 export interface InvalidatePrefixResponse {
@@ -5715,7 +5717,7 @@ export const WatchResponse_StrictNamespacesEntry: MessageFns<WatchResponse_Stric
 };
 
 function createBaseInvalidateTagRequest(): InvalidateTagRequest {
-  return { tag: "", tags: [] };
+  return { tag: "", tags: [], overSeconds: 0 };
 }
 
 export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
@@ -5725,6 +5727,9 @@ export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
     }
     for (const v of message.tags) {
       writer.uint32(18).string(v!);
+    }
+    if (message.overSeconds !== 0) {
+      writer.uint32(25).double(message.overSeconds);
     }
     return writer;
   },
@@ -5758,6 +5763,14 @@ export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
             message.tags.push(reader.string());
             continue;
           }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.overSeconds = reader.double();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5777,6 +5790,7 @@ export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
     const message = createBaseInvalidateTagRequest();
     message.tag = object.tag ?? "";
     message.tags = object.tags?.map((e) => e) || [];
+    message.overSeconds = object.overSeconds ?? 0;
     return message;
   },
 };
@@ -5867,13 +5881,16 @@ export const InvalidateTagResponse: MessageFns<InvalidateTagResponse> = {
 };
 
 function createBaseInvalidatePrefixRequest(): InvalidatePrefixRequest {
-  return { prefix: "" };
+  return { prefix: "", overSeconds: 0 };
 }
 
 export const InvalidatePrefixRequest: MessageFns<InvalidatePrefixRequest> = {
   encode(message: InvalidatePrefixRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.prefix !== "") {
       writer.uint32(10).string(message.prefix);
+    }
+    if (message.overSeconds !== 0) {
+      writer.uint32(17).double(message.overSeconds);
     }
     return writer;
   },
@@ -5899,6 +5916,14 @@ export const InvalidatePrefixRequest: MessageFns<InvalidatePrefixRequest> = {
             message.prefix = reader.string();
             continue;
           }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.overSeconds = reader.double();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5917,6 +5942,7 @@ export const InvalidatePrefixRequest: MessageFns<InvalidatePrefixRequest> = {
   fromPartial(object: DeepPartial<InvalidatePrefixRequest>): InvalidatePrefixRequest {
     const message = createBaseInvalidatePrefixRequest();
     message.prefix = object.prefix ?? "";
+    message.overSeconds = object.overSeconds ?? 0;
     return message;
   },
 };

@@ -1,0 +1,36 @@
+"""The bounds of gradual flushes. tests/simulation/test_flush.py has their effects."""
+
+from __future__ import annotations
+
+import pytest
+
+from cacheservice.node.cluster.configuration import Configuration, Flush, Progress, Status
+from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, next_flushes
+from cacheservice.node.replication import flusher
+from cacheservice.node.replication.flusher import SLOT_MS, Schedule
+from cacheservice.node.shard.tombstones import FenceKind
+
+HOUR_MS = 3_600_000
+
+
+def test_a_flush_that_cannot_be_refused_replaces_a_full_list() -> None:
+    full = tuple(Flush(FenceKind.PREFIX, "", HOUR_MS, 5, request=each) for each in range(MAX_FLUSHES))
+    flushes = next_flushes(Configuration(1, 5, flushes=full), [], 9, flushes_all=True)
+    assert flushes == (Flush(FenceKind.PREFIX, "", HOUR_MS, 9),)
+
+
+def test_a_request_begins_whole_or_not_at_all() -> None:
+    large = [Flush(FenceKind.TAG, each * (MAX_PATTERN_BYTES // 2 + 1), 1_000, request=1) for each in "ab"]
+    small = Flush(FenceKind.TAG, "c", 1_000, request=2)
+    status = Status(1, 1, progress=Progress(flushes=(*large, small)))
+    assert next_flushes(Configuration(1, 5), [status], 9) == (small._replace(version=9),)
+
+
+def test_a_full_schedule_keeps_the_earliest_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flusher, "MAX_SCHEDULE_BYTES", 100)
+    schedule, slots = Schedule(), {f"ключ\0{each}": each * 7 % 100 for each in range(100)}
+    schedule.restart(0)
+    for key, slot in slots.items():
+        schedule.add(key, slot * SLOT_MS)
+    assert 0 < schedule.horizon < 10
+    assert [slots[key] for key in schedule.take(100 * SLOT_MS)] == list(range(int(schedule.horizon)))
