@@ -98,6 +98,7 @@ nav:
           - operations/upgrading.md
           - Persistence: operations/persistence.md
           - operations/backup.md
+          - Flushing: operations/flush.md
           - Importing data: operations/import.md
       - Tune:
           - operations/memory.md

@@ -15,7 +15,7 @@ BENCHMARKS = {
     "cluster": "abuse failover follow full_pods goodput handoff membership proxies regions sql strict"
     " telemetry transports workers",
     "persistence": "formats imports snapshots",
-    "demos": "django_stampede feed feed_cluster fresh fresh_race restart savings stampede",
+    "demos": "django_stampede feed feed_cluster flush fresh fresh_race restart savings stampede",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
 MODULES = {
