@@ -56,6 +56,9 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         failing_disks=frozenset(agreement.failing_disks.union(own_disk)),
         slow_nodes=frozenset(agreement.slow_nodes | agreement.lateness.accused),
         silent_seeds=frozenset(map(name_of, agreement.silent_seeds)),
+        is_flushing_after_merge=any(
+            not each.request and each.elapsed_ms < each.over_ms for each in node.progress().flushes
+        ),
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from itertools import count, product
+from itertools import combinations, count, product
 from random import Random
 
 from tests.simulation.network import Link
@@ -54,6 +54,38 @@ class Nemesis:
             minority[self._world.addresses(spare=1)[-1]] = "the next node"
         others = [address for address in self._world.addresses(spare=4) if address not in minority]
         await self._break(f"partition of {list(minority.values())}", _between(minority, others), seconds)
+
+    async def shatter(self, seconds: float) -> None:
+        """Each node gets one of three sides. Their links return at different times."""
+        sides: list[list[str]] = [[], [], []]
+        for node in self._hit(len(self._open_nodes()), seconds + 3 + PARTITION_GRACE_SECONDS):
+            self._random.choice(sides).append(node.address)
+        await asyncio.gather(
+            *(
+                self._break(f"partition of {one} from {other}", _between(one, other), seconds + later)
+                for one, other in combinations(sides, 2)
+                for later in [self._random.choice((0, 0, 0.3, 3))]
+            )
+        )
+
+    async def accident(self, node: SimNode, seconds: float) -> None:
+        """The node stalls, stops, crashes, or loses its network or its power. Any old value may be served."""
+        world, kind = self._world, self._random.choice(("stall", "outage", "stop", "crash", "power"))
+        self.excused.append((now(), now() + seconds))
+        if kind == "stall":
+            await world.stand_still(node, seconds)
+        elif kind == "outage":
+            others = [CLIENTS, *world.addresses(spare=20)]
+            await self._break(f"outage of {node.node_id}", _between([node.address], others), seconds)
+        else:
+            if kind == "power":
+                world.network.hung.add(node.address)
+            if kind == "stop":
+                await world.drain(node, 5)
+            else:
+                world.crash(node.node_id)
+            await asyncio.sleep(seconds)
+            world.start(node.node_id)
 
     async def crash(self, seconds: float) -> None:
         """A node crashes, and returns empty."""

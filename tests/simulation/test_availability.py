@@ -255,3 +255,17 @@ def test_an_outage_stays_shown_while_its_cause_changes() -> None:
         assert served == sorted(served, reverse=True)
 
     simulate(3, story)
+
+
+def test_a_flush_after_a_merge_is_shown_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(world: World) -> None:
+        world.nodes["n1"].node.replicator.forked._max_bytes = 0
+        isolate(world, "n1")
+        await call(world, "n1", Increment("volatile:0", 1))
+        await heal(world)
+        assert causes(said(world, "n2")) == [Cause.MERGE_FLUSH]
+        await asyncio.sleep(10)
+        assert causes(said(world, "n2")) == []
+
+    monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 10_000)
+    simulate(3, story)

@@ -13,9 +13,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
+from cacheservice.node.cluster import flushes
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from tests.simulation.history import (
     UNKNOWN,
@@ -38,6 +40,8 @@ FAULT_SECONDS = (*SHORT_SECONDS, 4, 7, 12)
 STORY_SECONDS = 10
 """No round of faults begins later."""
 FAILOVER_SECONDS = 10
+FLUSH_MS = 5_000
+"""Duration of the gradual flush after a merge."""
 RECOVERY_SECONDS = 25
 
 
@@ -53,6 +57,7 @@ class Story:
             virtual_nodes=8,
             max_skew_ms=random.choice((0, 500, 5_000, 3_600_000)),
             max_bytes=kind.max_bytes,
+            has_disks=kind.has_disks,
             namespaces=Namespaces(NamespacePolicy(is_strict=kind.is_strict, journal=kind.journal)),
         )
         self.world.network.max_delay_ms = random.choice((1, 5, 30))
@@ -106,6 +111,27 @@ class Story:
     async def short_split(self) -> None:
         """A partition that ends before a side without a majority serves everything."""
         await self._nemesis.partition(self._random.uniform(1, 14), may_halve=True)
+
+    async def shattered(self) -> None:
+        """Up to three sides serve. Old values may outlast the merge only by a gradual flush."""
+        await self._nemesis.shatter(self._random.uniform(17, 24))
+        await self.world.until_whole(RECOVERY_SECONDS)
+        if self.world.nodes["n1"].node.ownership.configuration.flushes:
+            self._nemesis.excused.append((self._nemesis.excused[-1][0], now() + FLUSH_MS / 1_000))
+
+    async def chaos(self) -> None:
+        """Each node has accidents of its own. The cluster must heal by itself, and be exact from then on."""
+
+        async def afflict(node_id: str) -> None:
+            for _ in range(2):
+                await asyncio.sleep(self._random.uniform(0, 8))
+                await self._nemesis.accident(self.world.nodes[node_id], self._random.choice((1, 3, 9, 20)))
+
+        await asyncio.gather(*map(afflict, list(self.world.nodes)))
+        await self.world.until_whole(2 * RECOVERY_SECONDS)
+        self._lost_sides.append((0, now(), list(self.world.nodes)))
+        self._nemesis.excused.append((0, now()))
+        await self._workload.fill()
 
     async def lost_side(self) -> None:
         """A partition, one of whose sides crashes shortly before it heals."""
@@ -245,6 +271,7 @@ class Kind:
     """Whether read-modify-write must be exact. That needs no evictions and no forks."""
     is_strict: bool = False
     journal: JournalMode = JournalMode.NONE
+    has_disks: bool = False
     max_bytes: int = 1 << 20
     min_nodes: int = 3
     max_nodes: int = max(NODES)
@@ -260,6 +287,9 @@ KINDS = {
     "split": Kind(Story.split, is_exact=False, min_nodes=2),
     "short-split": Kind(Story.short_split, max_nodes=3),
     "short-halves": Kind(Story.short_split, max_nodes=2),
+    "shattered": Kind(Story.shattered, is_exact=False, min_nodes=2),
+    "chaos": Kind(Story.chaos, is_exact=False, min_nodes=2, max_nodes=5),
+    "chaos-disks": Kind(Story.chaos, is_exact=False, min_nodes=2, max_nodes=5, has_disks=True),
     "lost-side": Kind(Story.lost_side, is_exact=False, min_nodes=2),
     "strict-split": Kind(Story.split, is_strict=True),
     "strict": Kind(Story.overlap, is_strict=True),
@@ -276,7 +306,8 @@ async def tell(kind: str, seed: int) -> tuple[list[str], list[BaseException]]:
     """Returns the trace and the violations of a story."""
     story = Story(KINDS[kind], seed)
     try:
-        return story.world.trace, await story.violations()
+        with patch.object(flushes, "MERGE_FLUSH_MS", FLUSH_MS):
+            return story.world.trace, await story.violations()
     finally:
         story.world.stop()
 

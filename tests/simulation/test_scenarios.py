@@ -15,7 +15,6 @@ import pytest
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node import operations as ops
-from cacheservice.node.replication import forked_writes
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
 from tests.simulation.test_snapshots import snapshot_all
@@ -29,8 +28,7 @@ POLICIES = {"cart": NamespacePolicy(journal=JournalMode.WRITE), "lock": Namespac
 
 
 class Story:
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._monkeypatch = monkeypatch
+    def __init__(self) -> None:
         self._sides: list[list[str]] = []
 
     async def cluster(self, size: str, *options: str) -> None:
@@ -105,8 +103,9 @@ class Story:
         assert await host.spawn(host.node.agreement.forget(lost))
 
     async def short_lists(self) -> None:
-        """Nodes that start from now on have room to list a few written keys."""
-        self._monkeypatch.setattr(forked_writes, "MAX_FORKED_BYTES", 1_000)
+        """The nodes have room to list only a few written keys."""
+        for host in self.world.nodes.values():
+            host.node.replicator.forked._max_bytes = 1_000
 
     # Clients. Each command begins with the node that is asked.
 
@@ -226,9 +225,9 @@ async def tell(lines: list[str], story: Story) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_scenario(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scenario(path: Path) -> None:
     lines = path.read_text().splitlines()
-    told = run(tell(lines, Story(monkeypatch)))
+    told = run(tell(lines, Story()))
     if os.environ.get("REWRITE"):
         path.write_text("\n".join(told) + "\n")
     assert told == lines

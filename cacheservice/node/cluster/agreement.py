@@ -432,6 +432,10 @@ class Agreement:
 
     def _judge_work(self, now: int) -> None:
         seats, accused = self._ownership.configuration.seats, self.lateness.accused
+        if self._stalled_until == now or not self._ownership.configuration.members.isdisjoint(
+            self.unreachable
+        ):
+            self.lateness.excuse_all()
         self.lateness.tick({node_id: seat.process for node_id, seat in seats.items() if seat.joined}, now)
         for node_id in sorted(self.lateness.accused - accused):
             _log.warning("%s keeps holding up writes; check its network, processor and disk", node_id)

@@ -40,6 +40,7 @@ class Cause(StrEnum):
     MISSING_REPLICAS = "entries-have-too-few-copies"
     FEW_NODES = "fewer-than-three-nodes"
     DRAINING = "a-node-is-draining"
+    MERGE_FLUSH = "old-values-are-being-flushed"
 
 
 class Served(IntEnum):
@@ -108,6 +109,7 @@ class Facts:
     failing_disks: frozenset[str] = frozenset()
     slow_nodes: frozenset[str] = frozenset()
     silent_seeds: frozenset[str] = frozenset()
+    is_flushing_after_merge: bool = False
 
 
 def assess(facts: Facts) -> Availability:
@@ -305,6 +307,12 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
     if lacks_majority and not facts.has_too_few_members:
         yield _minority(facts, missed)
         blamed, absent = blamed | missed, down | missed
+    if facts.is_flushing_after_merge:
+        yield Problem(
+            Cause.MERGE_FLUSH,
+            "values may be outdated until a gradual flush ends: a minority could not list its writes",
+            "nothing: the flush takes ten minutes",
+        )
     if unnamed := down - blamed:
         yield Problem(
             Cause.DOWN,

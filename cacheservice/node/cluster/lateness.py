@@ -68,6 +68,11 @@ class Lateness:
         if peer is not None:
             peer.missed += 1
 
+    def excuse_all(self) -> None:
+        """Forgets the recent requests. Nodes that wait for one that stands still seem late too."""
+        for peer in self._peers.values():
+            peer.timely = peer.late = peer.missed = peer.late_for = peer.score = 0
+
     def tick(self, members: Mapping[str, int], now: int) -> None:
         """Ends a heartbeat. `members` has the `Seat.process` of each member, this node's too."""
         self._peers = {

@@ -8,8 +8,8 @@
 4. If the nodes or the target ring change, or hints are lost, a handoff begins. Once all nodes have completed
    it, the entries are placed by the target ring, and all ranks are equal.
 5. Volatile entries outlast the nodes that may have replaced them. If the sides of a partition meet, one wins
-   (`Survey.latest`), and the other offers its writes (replication/reconciliation.py). Only if both have had a
-   majority, so that neither has listed its writes, are all volatile entries dropped.
+   (`Survey.latest`), and the other offers its writes (replication/reconciliation.py). If it cannot list them,
+   a gradual flush begins. Only if both have had a majority are all volatile entries dropped at once.
 6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
    another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
 
@@ -261,6 +261,7 @@ class _Succession:
         is_restored = self._is_cold and any(
             self._present[each].restored for each in self._present.keys() - self._running
         )
+        has_gap = any(_has_incomplete_list(*each, last.volatile) for each in self._present.items())
         next_ = replace(
             last,
             term=term,
@@ -268,7 +269,9 @@ class _Succession:
             seats=seats,
             target=target,
             placements=live,
-            flushes=next_flushes(last, self._present.values(), self._first_version),
+            flushes=next_flushes(
+                last, self._present.values(), self._first_version, flushes_all=has_gap and not is_outdated
+            ),
             completions_lost_ms=max(each.completions_lost_ms for each in self._present.values()),
             lost_in=term if is_restored else last.lost_in,
         )

@@ -11,7 +11,7 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import text_bytes
-from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.operations import WRITE, Change, Transaction
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
@@ -42,8 +42,8 @@ class ForkedWrites:
         self.has_gap = False
         """Whether more keys were written than fit into MAX_FORKED_BYTES."""
         self.keys: dict[str, Listed] = {}
-        self._is_complete = False
-        """Whether this node has received all writes of its keys since the last majority."""
+        self._first_layout: Layout | None = None
+        """That of the first term without a majority, if this node has received all its keys' writes since."""
         self._max_bytes = MAX_FORKED_BYTES
         self._bytes = 0
         self._shard = shard
@@ -53,16 +53,17 @@ class ForkedWrites:
     def term_began(self, *, has_rejoined: bool) -> None:
         current, served = self._ownership.configuration, self._ownership.served_under
         self.is_listing = current.listed_since > 0
-        self._is_complete = current.listed_since == current.first_version or (
-            self._is_complete and not has_rejoined and current.keeps_members_of(served)
-        )
+        if current.listed_since == current.first_version:
+            self._first_layout = Layout(current, Guarantee.VOLATILE)
+        elif has_rejoined or not current.keeps_members_of(served):
+            self._first_layout = None
         if not (self.is_listing or self._ownership.is_minority):
             self.take()
 
     def take(self) -> dict[str, Listed]:
         """Returns the list, and begins an empty one."""
         keys, self.keys = self.keys, {}
-        self._bytes, self.has_gap, self._is_complete = 0, False, False
+        self._bytes, self.has_gap, self._first_layout = 0, False, None
         return keys
 
     def lists(self, key: str) -> bool:
@@ -70,12 +71,16 @@ class ForkedWrites:
 
     def is_untouched(self, key: str) -> bool:
         """Whether this side has certainly not written a key of this node since the last majority."""
-        return self._is_complete and not self.has_gap and key not in self.keys
+        return self._first_layout is not None and not self.has_gap and key not in self.keys
+
+    def had_no_copy(self, key: str) -> bool:
+        """Whether no node of this side was up to date for the key when it lost its majority."""
+        return self._first_layout is not None and not self._first_layout.holders(key).in_sync
 
     def has_begun_anew(self, key: str) -> bool:
         """Whether this side has only edited the key, and began without an entry."""
         listed = self.keys.get(key)
-        return self._is_complete and listed is not None and not listed.base and listed.replaced_at is None
+        return listed is not None and not listed.base and listed.replaced_at is None
 
     def edited(self, key: str) -> None:
         """Lists a key. Call it before the key is written."""
@@ -109,7 +114,7 @@ class ForkedWrites:
         for change in changes:
             if change.replaces and self.lists(change.key):
                 self.replaced(change.key, self._clock.now_ms())
-            else:
+            elif not self._ownership.is_contested:  # A half acknowledges no edit.
                 self.edited(change.key)
 
     def _add(self, key: str) -> Listed | None:

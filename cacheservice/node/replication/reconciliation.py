@@ -270,8 +270,9 @@ class Reconciliation:
 
     def _judge_copy(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
         """A counter or a lock that this minority has begun anew gives way to the majority's."""
-        is_taken = ours is not None and ours.origin == theirs.version
-        if self._forked.has_begun_anew(key) and not is_taken:
+        if not self._forked.had_no_copy(key) or (ours is not None and ours.origin == theirs.version):
+            return _Verdict.KEEP
+        if self._forked.has_begun_anew(key):
             self._forked.keys[key].base = theirs.version
             return _Verdict.TAKE
         return _Verdict.TAKE if ours is None and self._may_add(key) else _Verdict.KEEP

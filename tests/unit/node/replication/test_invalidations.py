@@ -247,7 +247,10 @@ async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_fence(
     await invalidate(cluster, "n1", FenceKind.TAG, "t")
     monkeypatch.setattr("cacheservice.node.shard.tombstones.FENCE_MS", 0)
     assert [*cluster.nodes["n1"].shard.fences, *cluster.nodes["n2"].shard.fences] == []
+    monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 5_000)
     await cluster.heal()
+    assert held(cluster)
+    await asyncio.sleep(5)
     assert held(cluster) == set()
 
 

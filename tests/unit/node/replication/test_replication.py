@@ -88,11 +88,15 @@ async def test_the_later_write_wins_after_a_partition(
     assert await cluster.values("n4", KEYS) == [b"new", None, None, None, b"first"]
 
 
-async def test_no_replaced_value_returns_if_the_losing_half_wrote_too_many_keys(cluster: Cluster) -> None:
+async def test_no_replaced_value_returns_if_the_losing_half_wrote_too_many_keys(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 1_000)
     cluster.nodes["n2"].replicator.forked._max_bytes = 0
     await partition(cluster)
     await change_all_but_the_last(cluster, "n2")
     await cluster.heal()
+    await asyncio.sleep(1)
     assert b"old" not in await cluster.values("n4", KEYS[:-1])
 
 

@@ -109,6 +109,7 @@ async def test_two_takeovers_with_three_copies(deaf: str, value: bytes) -> None:
 async def test_confirmed_transactions_are_forgotten() -> None:
     cluster = await LossyCluster(RING, STRICT).prepare("n4")
     await asyncio.sleep(3)
+    await cluster.settle()
     cluster.requests.clear()
     await run(cluster, f"INCR {A}", via="n2")
     assert cluster.calls == [("n2", "n3", 1), ("n2", "n4", 1)]
