@@ -66,6 +66,7 @@ class Workload:
         self._world = world
         self._random = random
         self._values = count(1)
+        self._last_nodes: list[SimNode] = []
         self._is_strict = world.namespaces.default.is_strict
 
     async def run_until(self, is_over: Callable[[], bool]) -> None:
@@ -213,7 +214,7 @@ class Workload:
     def _candidates(self, key: str) -> list[SimNode]:
         """Returns the nodes, stalled ones too: the owners first as the Python client, or in any order."""
         nodes = [node for node in self._world.nodes.values() if node.is_open]
-        nodes = nodes or list(self._world.nodes.values())
+        nodes = self._last_nodes = nodes or list(self._world.nodes.values()) or self._last_nodes[:]
         self._random.shuffle(nodes)
         if self._random.random() < 0.6:
             owners = list(nodes[0].ring.owners(key, 2))
