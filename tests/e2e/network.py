@@ -29,6 +29,11 @@ OBSERVER = 254
 _numbers = itertools.count()
 
 
+def address_of(host: int) -> str:
+    """Returns the address that a host has in any IPv4 network of this process."""
+    return join_address(f"{_NET}{host}", PORT)
+
+
 def require_privileges() -> None:
     """Skips the test where namespaces cannot be made, but never in CI."""
     missing = [tool for tool in ("ip", "nft") if shutil.which(tool) is None]
@@ -76,14 +81,17 @@ class NetworkOfHosts:
         self._in(self._switch, "ip", "link", "add", "br0", "type", "bridge")
         self._in(self._switch, "ip", "link", "set", "br0", "up")
         for host in self._hosts:
-            self._run("ip", "netns", "add", self.namespace(host))
-            self._plug_in(host, self.namespace(host))
-            chains = (
-                f"add chain inet faults {hook} {{ type filter hook {hook} priority 0; }}"
-                for hook in ("input", "postrouting")
-            )
-            self._in(self.namespace(host), "nft", "; ".join(["add table inet faults", *chains]))
+            self._boot(host)
         self._plug_in(OBSERVER, None)
+
+    def _boot(self, host: int) -> None:
+        self._run("ip", "netns", "add", self.namespace(host))
+        self._plug_in(host, self.namespace(host))
+        chains = (
+            f"add chain inet faults {hook} {{ type filter hook {hook} priority 0; }}"
+            for hook in ("input", "output", "postrouting")
+        )
+        self._in(self.namespace(host), "nft", "; ".join(["add table inet faults", *chains]))
 
     def namespace(self, host: int) -> str:
         return f"{self._prefix}-{host}"
@@ -109,8 +117,17 @@ class NetworkOfHosts:
             for host in group
             for other in set(self._hosts) - group
         ]
-        chain = "add chain bridge faults cuts { type filter hook forward priority 0; }"
-        self._in(self._switch, "nft", "; ".join(["add table bridge faults", chain, *rules]))
+        self._add_switch_rules(*rules)
+
+    def switch_off(self) -> None:
+        """Drops all packets, also those of this process. Programs on one host still reach each other."""
+        self._add_switch_rules("add rule bridge faults cuts drop")
+
+    def reboot(self, host: int) -> None:
+        """Gives the host a new namespace, which has no faults and knows none of the earlier connections."""
+        self._in(self._switch, "ip", "link", "del", f"{self._prefix}s{host}")
+        self._run("ip", "netns", "del", self.namespace(host))
+        self._boot(host)
 
     def deafen(self, host: int, other: int) -> None:
         """The host no longer gets anything from the other one."""
@@ -123,6 +140,20 @@ class NetworkOfHosts:
     def block_calls(self, host: int, others: Iterable[int]) -> None:
         """Keeps the host from calling the others, which can still call it, as a wrong firewall rule does."""
         self._drop_both_ways(host, others, f"tcp sport {PORT}", f"tcp dport {PORT}")
+
+    def reject(self, host: int, others: Iterable[int]) -> None:
+        """Like `cut`, but a firewall answers each packet as if its port were closed."""
+        ips = ", ".join(map(self.ip, others))
+        rules = (
+            f"add rule inet faults {hook} {self._family} {end} {{ {ips} }} {rejection}"
+            for hook, end in (("input", "saddr"), ("output", "daddr"))
+            for rejection in ("tcp flags & rst == 0 reject with tcp reset", "meta l4proto udp reject")
+        )
+        self._in(self.namespace(host), "nft", "; ".join(rules))
+
+    def lose_large_packets(self, host: int) -> None:
+        """Drops the packets of over 1,400 bytes to the host, as a wrong MTU does."""
+        self._add_rule(host, "meta length > 1400 drop")
 
     def lose(self, percent: int) -> None:
         """Drops the given percentage of the packets between hosts."""
@@ -145,7 +176,9 @@ class NetworkOfHosts:
     def _plug_in(self, host: int, namespace: str | None) -> None:
         """Connects a namespace, or this one, with the switch. The link goes with either of the two."""
         here, there = f"{self._prefix}h{host}", f"{self._prefix}s{host}"
-        self._run("ip", "link", "add", here, "type", "veth", "peer", "name", there, "netns", self._switch)
+        mac = f"02:00:00:00:00:{host:02x}"  # The other hosts remember it across a reboot.
+        peer = ("peer", "name", there, "netns", self._switch)
+        self._run("ip", "link", "add", here, "address", mac, "type", "veth", *peer)
         self._in(self._switch, "ip", "link", "set", there, "master", "br0", "up")
         if namespace is not None:
             self._run("ip", "link", "set", here, "netns", namespace)
@@ -165,6 +198,10 @@ class NetworkOfHosts:
             f"add rule inet faults postrouting {self._family} daddr {{ {ips} }} {outgoing} drop",
         )
         self._in(self.namespace(host), "nft", "; ".join(rules))
+
+    def _add_switch_rules(self, *rules: str) -> None:
+        chain = "add chain bridge faults cuts { type filter hook forward priority 0; }"
+        self._in(self._switch, "nft", "; ".join(["add table bridge faults", chain, *rules]))
 
     def _add_rule(self, host: int, rule: str) -> None:
         self._in(self.namespace(host), "nft", f"add rule inet faults input {rule}")

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
-import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack
-from multiprocessing import get_context
 from pathlib import Path
 
 from tests.faults.checkers import find_porcupine
+from tests.faults.jobs import execute
 from tests.faults.report import Report, table_header
 from tests.faults.run import Run
 from tests.faults.scenarios import SCENARIOS, Scenario
@@ -42,18 +39,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def suits_redis(scenario: Scenario) -> bool:
     needs_setup = scenario.flags or scenario.host_flags or scenario.clock_offsets or scenario.ballast
-    return not needs_setup and scenario is not SCENARIOS["join-leave"]
-
-
-def execute(runs: list[Run], jobs: int, *, busy: bool) -> Iterator[Run]:
-    """Executes each run in a new process, and yields it when it has ended."""
-    spin = f"import os\nwhile os.getppid() == {os.getpid()}: pass"
-    with ExitStack() as stack:
-        for _ in range(2 * len(os.sched_getaffinity(0)) if busy else 0):
-            stack.callback(stack.enter_context(subprocess.Popen([sys.executable, "-c", spin])).kill)
-        pool = stack.enter_context(get_context("spawn").Pool(jobs, maxtasksperchild=1))
-        for run, _ in zip(runs, pool.imap(Run.execute, runs), strict=True):
-            yield run
+    return not needs_setup and not scenario.has_sides and scenario is not SCENARIOS["join-leave"]
 
 
 def main() -> int:

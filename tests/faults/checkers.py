@@ -32,6 +32,7 @@ class Kind(StrEnum):
     DUPLICATE_ELEMENT = "duplicate elements"
     TWO_WINNERS = "two winners"
     TWO_LOADERS = "two loaders"
+    UNDONE = "undone writes of the majority"
     EXTRA_INCREMENT = "extra increments"
     EXPIRED_READ = "expired reads"
     DAMAGED_VALUE = "damaged values"

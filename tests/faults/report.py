@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 
 from tests.faults.checkers import Kind, attempted, check_linearizability
 from tests.faults.history import read_history
@@ -24,11 +25,19 @@ _COLUMNS = (
 
 def table_header() -> str:
     titles = ("scenario", "faults", "calls", "errors", *_COLUMNS, "other", "longest outage", "promises")
-    return _row(*titles) + "\n" + "|---" * len(titles) + "|"
+    return header(*titles)
 
 
-def _row(*cells: object) -> str:
+def header(*titles: object) -> str:
+    return row(*titles) + "\n" + "|---" * len(titles) + "|"
+
+
+def row(*cells: object) -> str:
     return f"| {' | '.join(map(str, cells))} |"
+
+
+def logs_with_tracebacks(folder: Path) -> list[Path]:
+    return [log for log in sorted(folder.glob("n*.log")) if b"Traceback" in log.read_bytes()]
 
 
 class Report:
@@ -38,9 +47,7 @@ class Report:
         self._verdict = Verdict(self._history, run.scenario, strict=run.strict)
         if run.strict:
             self._verdict.anomalies += check_linearizability(self._history)
-        self._logs_with_tracebacks = [
-            log for log in sorted(run.folder.glob("n*.log")) if b"Traceback" in log.read_bytes()
-        ]
+        self._logs_with_tracebacks = logs_with_tracebacks(run.folder)
         self.is_complete = bool(attempted(self._history, "completed"))
         self.has_passed = self.is_complete and not self._verdict.violations and not self._logs_with_tracebacks
 
@@ -57,7 +64,7 @@ class Report:
         other = [f"{kind}: {count(kind)}" for kind in found if kind not in _COLUMNS]
         other += [f"traceback in {log.name}" for log in self._logs_with_tracebacks]
         failure = "**broken**" if self.is_complete else "**aborted**"
-        return _row(
+        return row(
             self._folder.name,
             len(verdict.faults),
             f"{len(calls):,}",

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import random
-import shutil
-import signal
-import sys
 from contextlib import AsyncExitStack, aclosing, closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import cast
+from signal import SIGTERM
+from typing import Literal, cast
 
 from cacheservice import Client, NearCache
 from cacheservice.errors import CacheServiceError
 from tests.faults.cluster import Cluster
-from tests.faults.history import History, to_json_lines
+from tests.faults.history import History
+from tests.faults.jobs import recording
 from tests.faults.redis_cluster import REDIS_ERRORS, RedisClient, RedisCluster
 from tests.faults.scenarios import SCENARIOS, Scenario
 from tests.faults.verdict import RECOVERY_SECONDS
@@ -53,22 +51,9 @@ class Run:
 
     def execute(self) -> None:
         """Writes the history and logs to `folder`. Needs its own process, whose id selects the addresses."""
-        # After Ctrl-C the parent sends SIGTERM, which must stop the nodes too.
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-        shutil.rmtree(self.folder, ignore_errors=True)
-        self.folder.mkdir(parents=True)
-        logging.basicConfig(filename=self.folder / "clients.log", format="%(asctime)s %(name)s %(message)s")
-        history = History(*REDIS_ERRORS) if self.redis else History(CacheServiceError)
-        logging.warning("time 0 of the history")
-        try:
-            with closing(self._cluster()) as cluster:
-                asyncio.run(self._drive(cluster, history))
-            history.note("run", "completed", "")
-        except Exception:
-            logging.exception("the run was aborted")
-        finally:
-            (self.folder / "history.jsonl").write_text(to_json_lines(history.operations))
+        errors = REDIS_ERRORS if self.redis else (CacheServiceError,)
+        with recording(self.folder, *errors) as history, closing(self._cluster()) as cluster:
+            asyncio.run(self._drive(cluster, history))
 
     def _cluster(self) -> Cluster:
         if self.redis:
@@ -114,12 +99,15 @@ class Run:
         if self.redis:
             adapters = [await stack.enter_async_context(aclosing(RedisClient(cluster))) for _ in range(3)]
             return cast("list[Client[bytes]]", adapters)
-        addresses = cluster.addresses
+        addresses, proxies = cluster.addresses, cluster.addresses[1:] + cluster.addresses[:1]
+        routing: Literal["direct", "proxy"] = "direct"
+        if self.scenario.has_sides:
+            addresses, proxies, routing = addresses[1:], addresses[:1], "proxy"
         clients = [
-            Client(addresses),
-            Client(addresses[::-1]),
-            Client(addresses[1:] + addresses[:1], routing="proxy"),
-            Client(addresses, near_cache=NearCache(prefixes=("near:",))),
+            Client(addresses, routing=routing),
+            Client(addresses[::-1], routing=routing),
+            Client(proxies, routing="proxy"),  # MINORITY_CLIENT
+            Client(addresses, routing=routing, near_cache=NearCache(prefixes=("near:",))),
         ]
         return [await stack.enter_async_context(client) for client in clients]
 
@@ -130,11 +118,14 @@ class Run:
         while history.now() < deadline:
             if self.scenario.fault:
                 hosts = await cluster.primaries()
-                host = hosts[next(turns) % len(hosts)]
+                host = hosts[0 if self.scenario.has_sides else next(turns) % len(hosts)]
                 fault = history.note("run", "fault", f"n{host}")
                 await self.scenario.fault(cluster, host)
                 fault.end = history.now()
             await asyncio.sleep(self.scenario.rest_seconds + REDIS_EXTRA_REST_SECONDS * self.redis)
+            if spares := [host for host in cluster.running if host in cluster.spares]:
+                await cluster.wait_ready(*spares)
+                await cluster.stop(SIGTERM, *spares)
         await asyncio.sleep(SETTLING_SECONDS)
 
 

@@ -44,10 +44,11 @@ def restart_all(number: Signals, *, one_survives: bool = False, clients_wait: bo
 
 
 async def join_and_leave(cluster: Cluster, _host: int) -> None:
-    cluster.start(cluster.spare)
-    await cluster.wait_ready(cluster.spare)
+    spare = cluster.spares[0]
+    cluster.start(spare)
+    await cluster.wait_ready(spare)
     await asyncio.sleep(1)
-    await cluster.stop(SIGTERM, cluster.spare)
+    await cluster.stop(SIGTERM, spare)
 
 
 def pause(seconds: float) -> Fault:
@@ -80,6 +81,27 @@ def drop_packets(add_rules: Callable[[Cluster, int], None], seconds: float) -> F
     return fault
 
 
+def start_behind_partition(seconds: float) -> Fault:
+    async def fault(cluster: Cluster, host: int) -> None:
+        await cluster.stop(SIGKILL, host)
+        await asyncio.to_thread(partition, cluster, host)
+        cluster.start(host)
+        await asyncio.sleep(seconds)
+        await asyncio.to_thread(cluster.network.heal, host)
+
+    return fault
+
+
+async def start_beside_isolated(cluster: Cluster, host: int) -> None:
+    """A new node joins one that serves as a minority. They are then as many as the others."""
+    spare = cluster.spares[0]
+    await asyncio.to_thread(cluster.network.part, [host, spare], cluster.others(host))
+    await asyncio.sleep(20)
+    cluster.start(spare)
+    await asyncio.sleep(25)
+    await asyncio.to_thread(cluster.network.heal, host)
+
+
 def unplug(cluster: Cluster, host: int) -> None:
     cluster.network.cut(host, [*cluster.others(host), OBSERVER])
 
@@ -88,12 +110,20 @@ def partition(cluster: Cluster, host: int) -> None:
     cluster.network.cut(host, cluster.others(host))
 
 
+def firewall(cluster: Cluster, host: int) -> None:
+    cluster.network.reject(host, cluster.others(host))
+
+
 def one_link(cluster: Cluster, host: int) -> None:
     cluster.network.cut(host, [random.choice(cluster.others(host))])
 
 
 def one_way(cluster: Cluster, host: int) -> None:
     cluster.network.block_calls(host, cluster.others(host))
+
+
+MINORITY_CLIENT = 2
+"""The client that calls only host 1 in a scenario that has sides."""
 
 
 @dataclass(frozen=True)
@@ -114,6 +144,12 @@ class Scenario:
     """Whether each node has a file system of its own, which a fault can fill."""
     is_partition: bool = False
     """Whether the fault separates the nodes while clients reach both sides."""
+    has_sides: bool = False
+    """Whether each fault hits host 1, which MINORITY_CLIENT alone calls. The others call the other hosts."""
+    minority_seconds: float = 15
+    """How long a partition must last before a side without a majority may serve everything."""
+    cuts_off: bool = False
+    """Whether the fault is no partition, but keeps a running node from hearing of its exclusion."""
     keeps_majority: bool = True
     loses_writes: bool = False
     """Whether all holders of a key crash without a journal, so that only promise 1 applies."""
@@ -121,6 +157,15 @@ class Scenario:
     @property
     def has_journal(self) -> bool:
         return "--journal" in self.flags
+
+    @property
+    def has_halves(self) -> bool:
+        """Whether both sides serve reads and plain writes as soon as a partition begins."""
+        return self.is_partition and self.hosts == 2 and not self.has_min_members
+
+    @property
+    def has_min_members(self) -> bool:
+        return "--min-members" in self.flags
 
     @property
     def compresses(self) -> bool:
@@ -147,19 +192,29 @@ SCENARIOS = {
     "term": Scenario(restart(SIGTERM)),
     "term-large": Scenario(restart(SIGTERM), 10, ballast=150_000),
     "join-leave": Scenario(join_and_leave),
-    "pause-0.8": Scenario(pause(0.8), 3),
-    "pause-3": Scenario(pause(3), 4),
-    "pause-12": Scenario(pause(12), 6),
-    "pause-60": Scenario(pause(60), 10, hosts=5),
-    "unplug-2": Scenario(drop_packets(unplug, 2), 4),
-    "unplug-12": Scenario(drop_packets(unplug, 12), 8),
+    "pause-0.8": Scenario(pause(0.8), 3, cuts_off=True),
+    "pause-3": Scenario(pause(3), 4, cuts_off=True),
+    "pause-12": Scenario(pause(12), 6, cuts_off=True),
+    "pause-60": Scenario(pause(60), 10, hosts=5, cuts_off=True),
+    "unplug-2": Scenario(drop_packets(unplug, 2), 4, cuts_off=True),
+    "unplug-12": Scenario(drop_packets(unplug, 12), 8, cuts_off=True),
+    "unplug-45": Scenario(drop_packets(unplug, 45), 15, has_sides=True, cuts_off=True),
     "partition-4": Scenario(drop_packets(partition, 4), 6, is_partition=True),
     "partition": Scenario(drop_packets(partition, 12), 8, is_partition=True),
     "partition-45": Scenario(drop_packets(partition, 45), 15, is_partition=True),
-    "partition-min2": Scenario(drop_packets(partition, 12), 8, ("--min-members", "2"), is_partition=True),
+    "partition-minority": Scenario(drop_packets(partition, 30), 15, is_partition=True, has_sides=True),
+    "partition-min2": Scenario(
+        drop_packets(partition, 30), 15, ("--min-members", "2"), is_partition=True, has_sides=True
+    ),
     "partition-halves": Scenario(drop_packets(partition, 12), 8, hosts=2, is_partition=True),
-    "one-link": Scenario(drop_packets(one_link, 10), 5),
-    "one-way": Scenario(drop_packets(one_way, 10), 6),
+    "partition-halves-30": Scenario(drop_packets(partition, 30), 15, hosts=2, is_partition=True),
+    "firewall": Scenario(drop_packets(firewall, 12), 8, is_partition=True, has_sides=True),
+    "start-beside-isolated": Scenario(start_beside_isolated, 15, is_partition=True, has_sides=True),
+    "start-behind-partition": Scenario(
+        start_behind_partition(25), 15, is_partition=True, has_sides=True, minority_seconds=5
+    ),
+    "one-link": Scenario(drop_packets(one_link, 10), 5, cuts_off=True),
+    "one-way": Scenario(drop_packets(one_way, 10), 6, cuts_off=True),
     "skew": Scenario(None, clock_offsets=SKEW),
     "skew-kill": Scenario(restart(SIGKILL), clock_offsets=SKEW),
     "kill-journal": Scenario(restart(SIGKILL), flags=JOURNAL),
@@ -189,6 +244,6 @@ SCENARIOS = {
         host_flags={1: COMPRESSION, 2: (*COMPRESSION, "--replication-factor", "3"), 3: ("--vnodes", "64")},
     ),
     "full-kill": Scenario(restart(SIGKILL), flags=("--max-memory", "8MiB", *COMPRESSION), is_full=True),
-    "full-pause": Scenario(pause(4), 4, ("--max-memory", "4MiB", *COMPRESSION), is_full=True),
+    "full-pause": Scenario(pause(4), 4, ("--max-memory", "4MiB", *COMPRESSION), is_full=True, cuts_off=True),
     "workers-kill": Scenario(restart(SIGKILL), 3, ("--workers", "2", *COMPRESSION), hosts=2),
 }
