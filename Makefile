@@ -24,7 +24,7 @@ each = (mkdir -p build/reports; for target in $(1); do began=$$(date +%s); $(2) 
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
+.PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults accidents fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -62,9 +62,12 @@ alone: $(VENV)/dev .tools/done ## Run the tests that need an otherwise idle mach
 	$(PYTEST) 0 -m alone $(call marked,alone)
 simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (half an hour; SEEDS=500 for 2,500)
 	SEEDS=$(or $(SEEDS),200) $(PYTEST) 2 -m simulation --timeout 1200 tests/simulation
-faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (45 minutes; needs root; see tests/faults)
+faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (an hour; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults $(SCENARIOS) $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) \
 	    $(if $(STRICT),--strict) $(if $(BUSY),--busy) $(if $(REDIS),--redis) $(if $(EXPLAIN),--explain)
+accidents: $(VENV)/test ## Measure outages and lost entries of real nodes in accidents (15 minutes; needs root; see tests/faults)
+	@$(BIN)/python -m tests.faults.accidents $(SCENARIOS) $(JOBS:%=--jobs %) \
+	    $(if $(REDIS),--redis $(if $(filter only,$(REDIS)),only,beside)) $(if $(EXPLAIN),--explain)
 fuzz: $(VENV)/test ## Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
 	$(PIP) atheris==3.0.0 && $(BIN)/python -m tests.fuzz $(or $(SECONDS),600)
 lint: $(VENV)/test ## Check style and the proto files

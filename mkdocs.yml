@@ -141,6 +141,7 @@ nav:
       - design/optimisation-history.md
   - Benchmarks:
       - Performance: benchmarks/performance.md
+      - Accidents: benchmarks/accidents.md
       - Cache stampedes: benchmarks/stampede.md
       - Hit ratio: benchmarks/hit-ratio.md
       - Snapshots: benchmarks/snapshots.md
