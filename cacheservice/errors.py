@@ -28,7 +28,7 @@
     │   ├── NoOwnerReachable    no up-to-date owner of the key could be reached
     │   ├── WrongOwner          nodes disagree on the primary, and the hop limit is used up
     │   ├── TooFewReplicas      fewer nodes than min_replicas store the entry
-    │   ├── TooFewMembers       the ring has fewer nodes than min_members, so writes are refused
+    │   ├── TooFewMembers       the ring has fewer nodes than min_members, so nothing is served
     │   ├── EntriesLost         an export is incomplete, because all copies of some entries are gone
     │   ├── OutcomeUnknown      the operation may have been executed, but there was no response
     │   └── NotReady            the node is starting, stopping or cut off; another one can serve
@@ -281,7 +281,7 @@ class TooFewReplicas(Unavailable):
 
 
 class TooFewMembers(Unavailable):
-    """Writes are refused because the ring has fewer nodes than the setting min_members."""
+    """Nothing is served, because the cluster has fewer nodes than the setting min_members."""
 
     reason = "TOO_FEW_MEMBERS"
 

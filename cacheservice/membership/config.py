@@ -58,11 +58,13 @@ class MembershipConfig:
     search_interval_ms.
     """
     search_interval_ms: int = 10_000
-    """Interval at which the node tries to reach one dead member and one seed that is not a known member."""
+    """Interval at which the node tries to reach one dead member."""
+    seed_interval_ms: int = 2_000
+    """The same while a seed is not a known member. It may be serving separately, so one is tried as well."""
     join_interval_ms: int = 300
     """Initial interval at which seeds are tried while none has responded.
 
-    Doubles each time, up to search_interval_ms.
+    Doubles each time, up to seed_interval_ms.
     """
     sync_interval_ms: int = 60_000
     """Interval of full exchanges with a random member even if views agree, times 1 + members / 100."""

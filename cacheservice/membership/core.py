@@ -315,8 +315,9 @@ class Membership:
         seeds, dead = self._unknown_seeds(), self._view.dead()
         is_joining = not (self.has_peer_in_other_domain if seeds else self.has_joined)
         config = self._config
-        interval = self._join_pause if is_joining else config.search_interval_ms
-        longer = min(2 * self._join_pause, config.search_interval_ms)
+        longest = config.seed_interval_ms if seeds else config.search_interval_ms
+        interval = self._join_pause if is_joining else longest
+        longer = min(2 * self._join_pause, longest)
         self._join_pause = longer if is_joining else config.join_interval_ms
         self._next_search = self._now + interval // 2 + self._rng.randrange(interval)
         if is_joining:

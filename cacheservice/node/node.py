@@ -311,7 +311,7 @@ class Node:
             dropped_hints,
             self.reconciliation.has_gap,
             has_failing_disk=(is_failing or is_slow) and not self.reconciliation.is_pending,
-            has_unsent=self.regions is not None and self.regions.has_unsent,
+            unsent_to=frozenset() if self.regions is None else self.regions.unsent_to(),
             flushes=self.flusher.report(),
         )
 

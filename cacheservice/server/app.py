@@ -21,7 +21,6 @@ from cacheservice.frontends.grpc.pubsub import TopicServicer
 from cacheservice.frontends.http.endpoints import http_server
 from cacheservice.frontends.resp.listener import RedisListener
 from cacheservice.membership import PROTOCOL, Member, Membership, MembershipConfig, Phase
-from cacheservice.node.cluster.joining import SEED_WAIT_MS
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.node import Node
 from cacheservice.node.shard.compression import Compression
@@ -279,7 +278,7 @@ class NodeServer:
         own = self._core.local.address
         seconds, others = settings.join_timeout_seconds, any(seed != own for seed in settings.seeds)
         has_seeds = others or bool(self._siblings)
-        patient_until = self._clock.now_ms() + SEED_WAIT_MS
+        patient_until = self._clock.now_ms() + round(seconds * 1_000)
         has_joined = not has_seeds or await self._gossip.joined(seconds, others=others)
         while await self._must_wait_to_join(patient_until):
             has_joined = await self._gossip.joined(0, others=others)

@@ -126,8 +126,8 @@ class LoadSettings(BaseModel):
     """How early before its expiry a value is refreshed, relative to the time that loading it takes (beta in
     XFetch); 0 disables this."""
     lease_seconds: Annotated[float, Field(ge=0.1, le=3600, allow_inf_nan=False)] = 10
-    """How long a caller may take to load a value before another one may load it. Clients renew this lease
-    while they load."""
+    """How long a caller may take to load a value before another one may load it. Our clients get a first
+    lease of one second, and renew it by this time while they load."""
     retry_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 10
     """How long loads of a key are paused after two failures in a row."""
     max_loads_per_second: Annotated[float, Field(ge=0, le=1_000_000, allow_inf_nan=False)] = 0
@@ -359,9 +359,8 @@ class Settings(LoadSettings, BaseSettings):
     """How long a node may be silent before the others exclude it, and complete their writes without it."""
     join_timeout_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 5.0
     """How long a starting node tries to reach a seed before it serves on its own. The time starts when the
-    name of a seed can be resolved, because until then other nodes may exist. A node that finds no cluster
-    waits at least 8 seconds for silent seeds. One with a data_dir and journaled or strict keys waits for them
-    without a limit."""
+    name of a seed can be resolved, because until then other nodes may exist. A new cluster with a data_dir
+    and journaled or strict keys waits for all seeds without a limit."""
     ordinal: Annotated[int, Field(ge=0)] | None = None
     """The pod's number in its StatefulSet. The node then counts initial_pods among its seeds."""
     initial_pods: Annotated[

@@ -410,7 +410,7 @@ class Configuration(_message.Message):
     IS_LAGGING_FIELD_NUMBER: _builtins.int
     LOST_IN_FIELD_NUMBER: _builtins.int
     LISTED_SINCE_FIELD_NUMBER: _builtins.int
-    HAS_UNSENT_FIELD_NUMBER: _builtins.int
+    UNSENT_TO_FIELD_NUMBER: _builtins.int
     FLUSHES_FIELD_NUMBER: _builtins.int
     COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
@@ -427,8 +427,6 @@ class Configuration(_message.Message):
     """The latest term in which lost entries were given up, or all nodes had restarted."""
     listed_since: _builtins.int
     """The first_version of the term since which the members list the default keys that they write; 0 if they do not."""
-    has_unsent: _builtins.bool
-    """True if a node has reported has_unsent, and may have been lost since."""
     completions_lost_ms: _builtins.int
     """The highest completions_lost_ms of the members."""
     @_builtins.property
@@ -442,6 +440,10 @@ class Configuration(_message.Message):
     @_builtins.property
     def placements(self) -> _containers.MessageMap[_builtins.int, Global___Placement]:
         """By guarantee: 0 volatile, 1 durable, 2 strict. Empty if the receiver knows this term."""
+
+    @_builtins.property
+    def unsent_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The regions that a node has reported in unsent_to. That node may have been lost since."""
 
     @_builtins.property
     def flushes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GradualFlush]:
@@ -460,13 +462,13 @@ class Configuration(_message.Message):
         is_lagging: _builtins.bool = ...,
         lost_in: _builtins.int = ...,
         listed_since: _builtins.int = ...,
-        has_unsent: _builtins.bool = ...,
+        unsent_to: _abc.Iterable[_builtins.str] | None = ...,
         flushes: _abc.Iterable[Global___GradualFlush] | None = ...,
         completions_lost_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "has_unsent", b"has_unsent", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -567,7 +569,7 @@ class NodeStatus(_message.Message):
     IS_NEW_FIELD_NUMBER: _builtins.int
     UNCERTAIN_MS_FIELD_NUMBER: _builtins.int
     HAS_FAILING_DISK_FIELD_NUMBER: _builtins.int
-    HAS_UNSENT_FIELD_NUMBER: _builtins.int
+    UNSENT_TO_FIELD_NUMBER: _builtins.int
     ACCUSED_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its Seat.process."""
@@ -603,8 +605,6 @@ class NodeStatus(_message.Message):
     """Downtime that it has deducted from restored entries, and that only its wall clock measured."""
     has_failing_disk: _builtins.bool
     """True if it asks to be excluded: its journal fails, and it has no writes left to offer."""
-    has_unsent: _builtins.bool
-    """True if it has held a change for another region for over a second."""
     @_builtins.property
     def place(self) -> Global___RingPlace:
         """The place that it asks for; absent while it starts or leaves."""
@@ -628,6 +628,10 @@ class NodeStatus(_message.Message):
     @_builtins.property
     def flushes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GradualFlush]:
         """The flushes that it has taken up, and those that it asks for."""
+
+    @_builtins.property
+    def unsent_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The regions for which it has held a change for over a second."""
 
     @_builtins.property
     def accused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -659,12 +663,12 @@ class NodeStatus(_message.Message):
         is_new: _builtins.bool = ...,
         uncertain_ms: _builtins.int = ...,
         has_failing_disk: _builtins.bool = ...,
-        has_unsent: _builtins.bool = ...,
+        unsent_to: _abc.Iterable[_builtins.str] | None = ...,
         accused: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "flushes", b"flushes", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_unsent", b"has_unsent", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "flushes", b"flushes", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

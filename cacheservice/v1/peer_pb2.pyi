@@ -1346,7 +1346,7 @@ Global___HintsRequest: _TypeAlias = HintsRequest  # noqa: Y015
 
 @_typing.final
 class OfferRequest(_message.Message):
-    """Writes that were acknowledged without a majority. Of two writes of a key, the one with the lower age wins."""
+    """Writes that were acknowledged without a majority. See node/replication/reconciliation.py for which count."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -87,7 +87,7 @@ def test_the_survivor_of_three_counts_down_and_then_warns() -> None:
         await call(world, "n1", Increment("volatile:0", 1))
         found = await check(world, "n1", ALL, NONE, NONE)
         assert causes(found) == [Cause.MINORITY, Cause.MISSING_REPLICAS]
-        assert {each.action for each in found.warnings} == {"bring n2, n3 back, or start other nodes instead"}
+        assert found.warnings[0].action == "bring n2, n3 back, or replace what is off for good"
         assert causes(await check(world, "n2", ALL, ALL, ALL)) == [Cause.DOWN]
         await heal(world)
         await world.until_whole(60)

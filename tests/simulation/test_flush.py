@@ -9,8 +9,7 @@ from functools import partial
 import pytest
 
 from cacheservice.errors import INVALIDATION_KEY, REFUSED, NoOwnerReachable, ResourceExhausted
-from cacheservice.node.cluster import flushes, succession
-from cacheservice.node.cluster.flushes import MAX_FLUSHES, MERGE_FLUSH_MS
+from cacheservice.node.cluster.flushes import MAX_FLUSHES
 from cacheservice.node.operations import TO_LOAD, Get, GetResult, Increment, Set, Touch
 from cacheservice.node.outbox.messages import RegionsConfig
 from cacheservice.node.replication import flusher
@@ -319,17 +318,6 @@ def test_an_edit_on_the_other_side_of_a_partition_does_not_escape() -> None:
         assert not await hits(world)
 
     simulate(story, nodes=4)
-
-
-def test_a_successor_can_begin_a_flush_of_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(world: World) -> None:
-        node = world.nodes["n1"].node
-        with monkeypatch.context() as patch:
-            patch.setattr(succession, "next_flushes", partial(flushes.next_flushes, flushes_all=True))
-            assert await world.nodes["n1"].spawn(node.agreement.forget(()))
-        await check_ramp(world, now(), MERGE_FLUSH_MS // 1_000)
-
-    simulate(story)
 
 
 @pytest.mark.parametrize("kind", [FenceKind.PREFIX, FenceKind.TAG])

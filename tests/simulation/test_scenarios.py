@@ -153,10 +153,12 @@ class Story:
     async def redis(self, node_id: str, command: str, key: str, *arguments: str) -> str:
         return await self._execute(node_id, transaction(" ".join((command, self._key(key), *arguments))))
 
-    async def invalidate(self, node_id: str, tag: str) -> str:
+    async def invalidate(self, node_id: str, tag: str, over_seconds: str = "0") -> str:
         host = self.world.nodes[node_id]
         try:
-            await host.spawn(host.node.invalidations.invalidate(FenceKind.TAG, tag, 3_000))
+            await host.spawn(
+                host.node.invalidations.invalidate(FenceKind.TAG, tag, 3_000, int(over_seconds) * 1_000)
+            )
         except CacheServiceError:
             return "refused"
         return "ok"

@@ -31,7 +31,6 @@ from cacheservice.membership.messages import (
 )
 from cacheservice.node.cluster.configuration import Configuration, Lifeline, Message, Status
 from cacheservice.node.cluster.joining import (
-    SEED_WAIT_MS,
     awaits_closed_ports,
     knows_cluster,
     missing_pods,
@@ -306,7 +305,7 @@ class SimNode(DirectTransport):
             not self.core.has_joined and asyncio.get_running_loop().time() - started < self.world.join_seconds
         ):
             await asyncio.sleep(0.01)
-        await self._await_seeds(started + SEED_WAIT_MS / 1_000)
+        await self._await_seeds(started + self.world.join_seconds)
         while self.core.rival is not None:
             await asyncio.sleep(0.01)
         done = await self.world.disks.restore(self.node, self.clock, lambda: self.core.members)

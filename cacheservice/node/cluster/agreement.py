@@ -166,7 +166,7 @@ class Agreement:
         self._lifelines: dict[tuple[str, int], Lifeline] = {}
         self._has_retired = False
         self._clients_seen: tuple[int, int] | None = None
-        """When clients first and last reached this node since it lost its majority."""
+        """When clients first and last reached this node since it began to wait for silent voters."""
         self._has_met_seeds = False
         self._pings: dict[str, asyncio.Task[Status | None]] = {}
         self._tasks: set[asyncio.Future[Any]] = set()
@@ -276,7 +276,8 @@ class Agreement:
             self._ping(sender)
         if message.is_poll and self._ownership.joined and sender in self._ownership.configuration.members:
             self._polled_at = self._clock.now_ms()
-            if self._ended_term != self._ownership.term:  # The status tells all other reasons for a term.
+            # The poller finds any other reason for a term by itself.
+            if self._ended_term != self._ownership.term and not self._is_needed():
                 self._needs_review.clear()
         return self._status(message.term)
 
@@ -351,6 +352,8 @@ class Agreement:
         excluded = sorted(configuration.seats.keys() - configuration.members)
         self._excluded_since = {node_id: self._excluded_since.get(node_id, now) for node_id in excluded}
         self.has_quorum = True
+        if not configuration.volatile.is_contested:
+            self._clients_seen = None
         self._shard.term_began(configuration.term, configuration.first_version)
         self.terms += 1
         ownership.adopt(configuration, joined)
@@ -425,7 +428,7 @@ class Agreement:
             self.reconsider()
         # It is no event when slow or full disks recover their quorum, or the last unsent change leaves.
         current = self._ownership.configuration
-        if tick % QUORUM_RETRY_TICKS == 0 and (current.has_unsent or not current.has_all_quorums):
+        if tick % QUORUM_RETRY_TICKS == 0 and (current.unsent_to or not current.has_all_quorums):
             if not (self._is_vote_saved or self._is_disk_stuck()):
                 self._keep(asyncio.create_task(self._save()))
             self._needs_review.set()
@@ -444,7 +447,7 @@ class Agreement:
 
     def _note_clients(self, now: int) -> None:
         ownership = self._ownership
-        if self.has_quorum and not (ownership.term and ownership.configuration.volatile.is_minority):
+        if self.has_quorum and not ownership.is_contested:
             self._clients_seen = None
         elif ownership.has_clients:
             self._clients_seen = (self._clients_seen or (now,))[0], now
@@ -584,7 +587,7 @@ class Agreement:
             current.term != self._vote.promised
             or current.term == self._ended_term
             or (self._has_met_seeds and not current.volatile.majority_term)
-            or (progress.has_unsent and not current.has_unsent)
+            or not progress.unsent_to <= current.unsent_to
             or not all(flush.version for flush in progress.flushes)
             or place != self._place_in(current.target)
             or not current.members.isdisjoint(self.unreachable)

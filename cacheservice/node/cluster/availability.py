@@ -339,7 +339,9 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
 def _minority(facts: Facts, missed: frozenset[str]) -> Problem:
     side = _subject(facts.configuration.members, "serves", "serve")
     names = format_names(missed) if missed else "the other nodes"
-    instead = "remove what is gone for good from seeds" if facts.silent_seeds else "start other nodes instead"
+    instead = (
+        "remove what is gone for good from seeds" if facts.silent_seeds else "replace what is off for good"
+    )
     return Problem(
         Cause.MINORITY,
         f"{side} without a majority, and may return values that were replaced on {names}",

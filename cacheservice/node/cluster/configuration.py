@@ -204,8 +204,8 @@ class Configuration:
 
     They do so from the loss of their majority until it is back, and the handoff after that has ended.
     """
-    has_unsent: bool = False
-    """Whether a node has reported `Progress.has_unsent`. It outlasts the loss of that node."""
+    unsent_to: frozenset[str] = frozenset()
+    """The union of the members' `Progress.unsent_to`. It outlasts the loss of a member."""
 
     @property
     def history(self) -> tuple[int, int]:
@@ -371,8 +371,8 @@ class Progress(NamedTuple):
     """Whether the node wrote more keys without a majority than it can remember."""
     has_failing_disk: bool = False
     """Whether the node asks to be excluded: its journal fails or is slow, and it has nothing to offer."""
-    has_unsent: bool = False
-    """Whether the node holds changes that should have left the cluster by now."""
+    unsent_to: frozenset[str] = frozenset()
+    """The other regions for which the node holds changes that should have left by now."""
     flushes: tuple[Flush, ...] = ()
     """The flushes that the node has taken up, as far as they are now, and those that it asks for."""
 

@@ -20,13 +20,18 @@ MERGE_FLUSH_MS = 600_000
 
 
 def next_flushes(
-    last: Configuration, participants: Collection[Status], first_version: int, *, flushes_all: bool = False
+    last: Configuration,
+    participants: Collection[Status],
+    first_version: int,
+    reported: list[Flush],
+    *,
+    flushes_all: bool = False,
 ) -> tuple[Flush, ...]:
     """Returns the flushes of the term that begins at `first_version`.
 
+    `reported` has the `Progress.flushes` of all nodes, since a client may have asked an excluded one.
     With `flushes_all`, a flush of all volatile keys begins, which takes MERGE_FLUSH_MS.
     """
-    reported = [flush for status in participants for flush in status.progress.flushes]
     flushes = list(_continued(last, reported, first_version))
     requests = {flush.request for flush in last.flushes if flush.request}
 

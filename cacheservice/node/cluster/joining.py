@@ -1,8 +1,8 @@
 """Decides what a starting node must know about its seeds.
 
 A seed that does not respond may be serving behind a partition. So a node that finds no cluster waits for
-SEED_WAIT_MS. If it then founds one, that is a minority until it has met its seeds (`Survey.lacks_seeds`):
-it lists its writes, and yields to the earlier cluster.
+`join_timeout_seconds`. If it then founds one, that is a minority until it has met its seeds: it lists
+its writes, and yields to the earlier cluster.
 
 Journaled entries and strict ones on disks cannot be merged. So a cluster that has them is founded by all
 seeds, however long that takes. The seeds of a StatefulSet omit pods without an address, so its initial pods
@@ -17,9 +17,6 @@ from cacheservice.node.cluster.configuration import Status, Vote
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.ring import shared_ring
-
-SEED_WAIT_MS = 8_000
-"""Time for which a starting node that finds no cluster waits for its seeds."""
 
 
 def knows_cluster(statuses: Mapping[str, Status]) -> bool:

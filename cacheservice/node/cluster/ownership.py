@@ -223,9 +223,10 @@ class Ownership:
 
     def count_members(self) -> None:
         """Updates `has_too_few_members`. Call it when the view has changed."""
-        self.has_too_few_members = self._counted_members() < self.min_members
+        self.has_too_few_members = self.counted_members() < self.min_members
 
-    def _counted_members(self) -> int:
+    def counted_members(self) -> int:
+        """Returns the number of nodes that count towards `min_members`."""
         return self._member_count if self.is_minority else len(self._peers.view.ring.members)
 
     def term_at(self, sent_at: int) -> int:
@@ -345,7 +346,7 @@ class Ownership:
         return self._too_few_members() if self.has_too_few_members else None
 
     def _too_few_members(self) -> TooFewMembers:
-        members = self._counted_members()
+        members = self.counted_members()
         return TooFewMembers(
             f"nothing is served with fewer than {self.min_members} nodes (min_members), and this node knows "
             f"of {members}; start more nodes, or lower min_members",

@@ -61,7 +61,7 @@ class Survey:
     stopped: frozenset[str] = frozenset()
     """Nodes that serve no clients: their processes have ended, or they are still starting."""
     is_needed: bool = False
-    """Whether clients have kept reaching the proposer for PATIENCE_MS, during which it had no majority."""
+    """Whether requests have reached the proposer PATIENCE_MS apart, while it waited for silent voters."""
     lacks_seeds: bool = False
     """Whether seeds are missing; see joining.py. It matters only until the cluster has had a majority."""
     min_members: int = 0
@@ -103,11 +103,17 @@ class Survey:
         """Returns the configuration that the next one must build on; the empty one in a new cluster.
 
         That is the side with the most recent majority, unless that has restarted while a minority served.
+        Of minorities that are equally recent, it is the largest.
         """
         accepted = sorted(self.accepted(), key=lambda each: each.volatile.precedence, reverse=True)
-        serving = next(filter(self._has_running_member, accepted), None)
-        if serving is not None and serving.volatile.is_minority:
-            return serving
+        running = list(filter(self._has_running_member, accepted))
+        if running and (first := running[0].volatile).is_minority:
+            rivals = (
+                each
+                for each in running
+                if each.volatile.majority_term == first.majority_term and each.volatile.diverged_at(first)
+            )
+            return max((running[0], *rivals), key=lambda each: len(each.members))
         return accepted[0] if accepted else Configuration()
 
     def _has_running_member(self, configuration: Configuration) -> bool:
@@ -197,7 +203,7 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
             guarantee: (placed.term == each.term, placed.is_minority, placed.is_contested, placed.voters[-1])
             for guarantee, placed in each.placements.items()
         }
-        return each.seats, each.handoff, each.is_moving, each.is_lagging, each.has_unsent, quorums
+        return each.seats, each.handoff, each.is_moving, each.is_lagging, each.unsent_to, quorums
 
     if any(flush.version == after.first_version for flush in after.flushes):
         return False
@@ -261,7 +267,10 @@ class _Succession:
         is_restored = self._is_cold and any(
             self._present[each].restored for each in self._present.keys() - self._running
         )
-        has_gap = any(_has_incomplete_list(*each, last.volatile) for each in self._present.items())
+        needs_flush = not is_outdated and any(
+            _has_incomplete_list(*each, last.volatile) for each in self._present.items()
+        )
+        reported = [flush for each in self._survey.statuses.values() for flush in each.progress.flushes]
         next_ = replace(
             last,
             term=term,
@@ -270,7 +279,7 @@ class _Succession:
             target=target,
             placements=live,
             flushes=next_flushes(
-                last, self._present.values(), self._first_version, flushes_all=has_gap and not is_outdated
+                last, self._present.values(), self._first_version, reported, flushes_all=needs_flush
             ),
             completions_lost_ms=max(each.completions_lost_ms for each in self._present.values()),
             lost_in=term if is_restored else last.lost_in,
@@ -292,8 +301,9 @@ class _Succession:
             placements=before | elected,
             is_lagging=next_.is_lagging or not next_.is_whole,
             listed_since=(last.listed_since or self._first_version) if is_listing else 0,
-            has_unsent=any(each.progress.has_unsent for each in self._present.values())
-            or (last.has_unsent and (next_.is_moving or not next_.is_whole)),
+            unsent_to=frozenset(last.unsent_to if next_.is_moving or not next_.is_whole else ()).union(
+                *(each.progress.unsent_to for each in self._present.values())
+            ),
         )
 
     def _is_about_to_enter(self, node_id: str) -> bool:
@@ -387,7 +397,7 @@ class _Succession:
         quorum = min(QUORUMS[guarantee](self._volatile_tally(placed, each)) for each in placed.voters)
         # Forgotten nodes and missing seeds may be serving by themselves. A fork shows that when they return.
         is_forced = any(2 * len(self._attending(each)) <= len(each) for each in placed.voters)
-        if is_forced if survey.forgotten else survey.lacks_seeds and not placed.majority_term:
+        if (survey.forgotten and is_forced) or (survey.lacks_seeds and not placed.majority_term):
             quorum = min(quorum, Quorum.MINORITY)
         return (
             quorum if quorum is Quorum.MAJORITY or len(self._present) >= survey.min_members else Quorum.NONE

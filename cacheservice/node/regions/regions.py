@@ -131,9 +131,10 @@ class Regions:
         is_new_handoff = self._ownership.joined > 0 and (is_restored or current.handoff != before.handoff)
         is_lost = is_new_handoff and self.custody.has_lost_holders(is_restored=is_restored)
         # Rows are known to be lost only if a link was behind. Mere doubt must not empty the other regions.
-        had_rows = current.has_unsent or (is_restored and self._agreement.recovered.restored == FINAL)
-        if is_lost and had_rows:
-            self.outbox.lose(self.outbox.peers)
+        has_stopped = is_restored and self._agreement.recovered.restored == FINAL
+        behind = [peer for peer in self.outbox.peers if has_stopped or peer.name in current.unsent_to]
+        if is_lost and behind:
+            self.outbox.lose(behind)
         elif is_lost and not before.is_moving:
             _log.warning("other regions may lack the changes that the lost nodes made in their last second")
         self.custody.term_began(before)
@@ -148,10 +149,10 @@ class Regions:
         has_rows = self.custody.backups.size or any(each.rows for each in self.status())
         return (self._has_joined or self.was_empty) and not (has_rows or self.custody.has_backlog)
 
-    @property
-    def has_unsent(self) -> bool:
-        """Whether a region has lacked a change of this node for UNSENT_MS."""
-        return any(each.lag_ms >= UNSENT_MS for each in self.status())
+    def unsent_to(self) -> frozenset[str]:
+        """Returns the regions that have lacked a change of this node for UNSENT_MS."""
+        peers = self.outbox.peers
+        return frozenset(peer.name for peer in peers if self._status_of(peer).lag_ms >= UNSENT_MS)
 
     def status(self) -> list[PeerStatus]:
         return list(map(self._status_of, self.outbox.peers))

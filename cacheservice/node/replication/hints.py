@@ -17,7 +17,7 @@ HINT_BYTES: Final = 120
 
 
 class Hints:
-    """Keys, the oldest first, each with the time of its last write. The value is looked up when it is sent.
+    """Keys, the oldest first. The value is looked up when it is sent.
 
     Keys beyond `max_bytes` are counted in `dropped`, and set `has_gap` until `clear` is called.
     """
@@ -25,34 +25,35 @@ class Hints:
     def __init__(self, max_bytes: int = MAX_HINT_BYTES) -> None:
         self.dropped = 0
         self.has_gap = False
-        self.times: dict[str, int] = {}
+        self.keys: dict[str, None] = {}
         self._max_bytes = max_bytes
         self._bytes = 0
 
-    def add(self, key: str, now: int = 0) -> None:
-        if key not in self.times:
+    def add(self, key: str) -> None:
+        if key not in self.keys:
             size = HINT_BYTES + text_bytes(key)
             if self._bytes + size > self._max_bytes:
                 self.dropped += 1
                 self.has_gap = True
                 return
             self._bytes += size
-        self.times[key] = now
+        self.keys[key] = None
 
     def record_gap(self) -> None:
         """Records that another node has missed changes of unknown keys."""
         self.has_gap = True
 
     def oldest(self, count: int) -> list[str]:
-        return list(islice(self.times, count))
+        return list(islice(self.keys, count))
 
     def remove(self, keys: Iterable[str]) -> None:
         for key in keys:
-            if self.times.pop(key, None) is not None:
+            if key in self.keys:
+                del self.keys[key]
                 self._bytes -= HINT_BYTES + text_bytes(key)
 
     def clear(self) -> None:
-        self.times, self._bytes, self.has_gap = {}, 0, False
+        self.keys, self._bytes, self.has_gap = {}, 0, False
 
     def __len__(self) -> int:
-        return len(self.times)
+        return len(self.keys)

@@ -139,13 +139,13 @@ class Invalidations:
         current = self._ownership.configuration
         self._shard.origins.term_began(
             current.first_version,
-            is_split=self._may_be_split(),
+            is_split=self._may_have_other_side(),
             has_new_member=not before.keeps_members_of(current),
         )
         self.sender.term_began(before)
         self.flusher.term_began()
 
-    def _may_be_split(self) -> bool:
+    def _may_have_other_side(self) -> bool:
         """Whether other nodes may be serving separately. A majority expects that of the nodes it has lost."""
         current = self._ownership.configuration
         return current.may_be_split or not current.is_whole or bool(self.recently_dead())
@@ -181,6 +181,7 @@ class Invalidations:
         With `over_ms`, volatile entries go by a gradual flush, which has only begun when this returns. They
         are not counted. Raises ResourceExhausted if there are too many such flushes.
         """
+        self._ownership.has_clients = True
         patterns = [patterns] if isinstance(patterns, str) else list(patterns)
         prefixes = patterns if kind is FenceKind.PREFIX else [""]
         if self.in_all_regions is not None and any(map(self._shard.namespaces.region_modes, prefixes)):
@@ -549,7 +550,7 @@ class Invalidations:
         """Sends fences to the nodes that lack them. Must be called often."""
         await self.sender.send_backlogs(timeout_ms)
         self._shard.origins.announcements.prune()
-        self._shard.origins.is_split &= self._may_be_split()
+        self._shard.origins.is_split &= self._may_have_other_side()
         self.recently_dead()
 
     def _covered(self, fence: Fence) -> set[Guarantee]:

@@ -153,7 +153,7 @@ class Replica:
         """Drops the entries that this node held as a fallback, once their owners have caught up."""
         ownership, borrowed = self._ownership, self.borrowed
         if ownership.joined and (is_new_handoff or not ownership.configuration.is_lagging):
-            for key in borrowed.times:
+            for key in borrowed.keys:
                 holders = ownership.holders(key)
                 if holders.primary and self._node_id not in holders.owners:
                     self._shard.drop_unowned(key, self._shard.version(key))

@@ -100,7 +100,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
             status.dropped_hints,
             status.dropped_forked_keys,
             status.has_failing_disk,
-            status.has_unsent,
+            frozenset(status.unsent_to),
             flushes=_flushes(status.flushes),
         ),
         completions_lost_ms=status.completions_lost_ms,
@@ -137,7 +137,7 @@ def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
         flushes=_flushes_to_proto(configuration.flushes),
         lost_in=configuration.lost_in,
         listed_since=configuration.listed_since,
-        has_unsent=configuration.has_unsent,
+        unsent_to=sorted(configuration.unsent_to),
         first_version=configuration.first_version,
         seats={node_id: pb.Seat(**seat._asdict()) for node_id, seat in configuration.seats.items()},
         target=map(_place_to_proto, configuration.target),
@@ -169,7 +169,7 @@ def _configuration(message: pb.Configuration) -> Configuration:
         flushes=_flushes(message.flushes),
         lost_in=message.lost_in,
         listed_since=message.listed_since,
-        has_unsent=message.has_unsent,
+        unsent_to=frozenset(message.unsent_to),
     )
 
 

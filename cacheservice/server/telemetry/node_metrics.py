@@ -405,8 +405,8 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.cluster.members_missing",
             "{member}",
-            "Nodes that the ring lacks to reach min_members. Above 0, this node serves nothing.",
-            max(0, self._settings.min_members - len(node.peers.view.ring.members)),
+            "Nodes that are missing to reach min_members. Above 0, this node serves nothing.",
+            max(0, self._settings.min_members - node.ownership.counted_members()),
         )
         handoff, replicator = node.handoff, node.replicator
         series.gauge(

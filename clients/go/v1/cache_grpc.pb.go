@@ -26,10 +26,11 @@
 //     another ring, and should ask ClusterService.Describe.
 //
 // Promises under faults, for collections too (docs/consistency.md has their conditions):
-//   1. A value that was replaced, deleted or invalidated with an acknowledgement is not served later than one
-//      second after a fault has ended, or five after a partition. A miss is always allowed.
+//   1. A value that was replaced, deleted or invalidated with an acknowledgement stays gone. A miss is always
+//      allowed. Outside journaled and strict namespaces, a node that is cut off may serve it, and it may return
+//      if every node that knew of the change is lost, or after a partition of over 15 s.
 //   2. An acknowledged increment, condition, collection write or lease has happened once, on the latest state.
-//      Only a partition with clients on both sides can fork a key.
+//      Outside journaled and strict namespaces, that does not hold while a minority of the nodes serves.
 //   3. In a namespace with consistency = "strict", all operations on a key are linearizable. Nodes without a
 //      majority respond with UNAVAILABLE, and a full namespace with RESOURCE_EXHAUSTED.
 //   4. With journal = "write", an acknowledged write survives as long as one disk that has it. A key whose holders

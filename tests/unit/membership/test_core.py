@@ -102,9 +102,9 @@ def test_seeds_that_do_not_answer_are_asked_ever_more_rarely(host: str) -> None:
         harness.hear("beside", failure_domain=host)
     harness.core.handle(SeedsResolved(("s1:1",)), harness.now)
     first = [send for send in sent(harness.tick_until(60_000), Sync) if send.address == "s1:1"]
-    assert 5 <= len(first) <= 20
+    assert 5 <= len(first) <= 40
     later = [send for send in sent(harness.tick_until(600_000), Sync) if send.address == "s1:1"]
-    assert 600_000 // 2 <= len(later) * CONFIG.search_interval_ms <= 600_000 * 2
+    assert 600_000 // 2 <= len(later) * CONFIG.seed_interval_ms <= 600_000 * 2
     # New addresses are a new hope.
     harness.core.handle(SeedsResolved(("s2:1",)), harness.now)
     assert len(sent(harness.tick_until(5 * CONFIG.join_interval_ms), Sync)) >= 2

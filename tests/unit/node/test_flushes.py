@@ -15,7 +15,7 @@ HOUR_MS = 3_600_000
 
 def test_a_flush_that_cannot_be_refused_replaces_a_full_list() -> None:
     full = tuple(Flush(FenceKind.PREFIX, "", HOUR_MS, 5, request=each) for each in range(MAX_FLUSHES))
-    flushes = next_flushes(Configuration(1, 5, flushes=full), [], 9, flushes_all=True)
+    flushes = next_flushes(Configuration(1, 5, flushes=full), [], 9, [], flushes_all=True)
     assert flushes == (Flush(FenceKind.PREFIX, "", HOUR_MS, 9),)
 
 
@@ -23,7 +23,9 @@ def test_a_request_begins_whole_or_not_at_all() -> None:
     large = [Flush(FenceKind.TAG, each * (MAX_PATTERN_BYTES // 2 + 1), 1_000, request=1) for each in "ab"]
     small = Flush(FenceKind.TAG, "c", 1_000, request=2)
     status = Status(1, 1, progress=Progress(flushes=(*large, small)))
-    assert next_flushes(Configuration(1, 5), [status], 9) == (small._replace(version=9),)
+    assert next_flushes(Configuration(1, 5), [status], 9, list(status.progress.flushes)) == (
+        small._replace(version=9),
+    )
 
 
 def test_a_full_schedule_keeps_the_earliest_keys(monkeypatch: pytest.MonkeyPatch) -> None:

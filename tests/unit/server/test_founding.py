@@ -58,7 +58,6 @@ async def test_a_node_that_starts_beside_a_silent_seed_is_a_minority_until_the_p
     stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cacheservice.server.peers.gossip._SEND_TIMEOUT_SECONDS", 0.5)
-    monkeypatch.setattr(app, "SEED_WAIT_MS", 0)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         seeds = [NOBODY, f"127.0.0.1:{silent.getsockname()[1]}"]
         node = (await joining(stack, node_id="n1", seeds=seeds))[0]._node
@@ -69,12 +68,9 @@ async def test_a_node_that_starts_beside_a_silent_seed_is_a_minority_until_the_p
 
 
 @pytest.mark.parametrize("has_volumes", [False, True])
-async def test_a_pod_waits_for_pod_0(
-    stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_volumes: bool
-) -> None:
-    monkeypatch.setattr(app, "SEED_WAIT_MS", 600_000)
+async def test_a_pod_waits_for_pod_0(stack: AsyncExitStack, tmp_path: Path, has_volumes: bool) -> None:
     data_dir = tmp_path if has_volumes else None
-    one, _ = await joining(stack, node_id="pod-1", ordinal=1, data_dir=data_dir)
+    one, _ = await joining(stack, node_id="pod-1", ordinal=1, data_dir=data_dir, join_timeout_seconds=600)
     assert "waits some seconds for pod-0," in await refused(one)
     await joining(stack, node_id="pod-0", ordinal=0, data_dir=data_dir, seeds=[address_of(one)])
     await until(one._node.ownership.is_serving)

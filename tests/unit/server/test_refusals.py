@@ -39,7 +39,7 @@ async def joining(
     stack: AsyncExitStack, *siblings: str, **settings: Any
 ) -> tuple[NodeServer, asyncio.Task[None]]:
     server = NodeServer(
-        Settings(listen="127.0.0.1:0", drain_seconds=0, join_timeout_seconds=0.1, **settings), siblings
+        Settings(listen="127.0.0.1:0", drain_seconds=0, **{"join_timeout_seconds": 0.1} | settings), siblings
     )
     await server.start()
     stack.push_async_callback(server.stop)
@@ -167,9 +167,8 @@ def test_refusals_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("ordinal", [0, 1])
 async def test_a_pod_serves_alone_if_it_is_the_first_one_or_has_waited_in_vain(
-    stack: AsyncExitStack, ordinal: int, monkeypatch: pytest.MonkeyPatch
+    stack: AsyncExitStack, ordinal: int
 ) -> None:
-    monkeypatch.setattr("cacheservice.server.app.SEED_WAIT_MS", 0 if ordinal else 600_000)
     server, ready = await joining(stack, node_id=f"pod-{ordinal}", ordinal=ordinal)
     await ready
     assert await readiness(server) == (HealthCheckResponse.SERVING, "")
