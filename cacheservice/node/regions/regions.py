@@ -77,6 +77,8 @@ class Regions:
         self._authority = Authority(clock)
         self._has_joined = False
         self._unlisted: set[str] = set()
+        self._unsent_to: frozenset[str] = frozenset()
+        self._paused_at = clock.now_ms()
         self.was_empty = False
         """Whether the node's previous process is known to have stopped with `is_empty`."""
         self.outbox = outbox = Outbox(config, clock)
@@ -150,9 +152,18 @@ class Regions:
         return (self._has_joined or self.was_empty) and not (has_rows or self.custody.has_backlog)
 
     def unsent_to(self) -> frozenset[str]:
-        """Returns the regions that have lacked a change of this node for UNSENT_MS."""
-        peers = self.outbox.peers
-        return frozenset(peer.name for peer in peers if self._status_of(peer).lag_ms >= UNSENT_MS)
+        """Returns the regions that have lacked a change of this node for UNSENT_MS.
+
+        Time without a quorum does not count: no node sends then, however well the links work.
+        """
+        now, ownership = self._clock.now_ms(), self._ownership
+        if not ownership.is_serving():
+            self._paused_at = now
+        behind = {peer.name for peer in self.outbox.peers if self._status_of(peer).lag_ms >= UNSENT_MS}
+        self._unsent_to = frozenset(
+            behind if now - self._paused_at >= UNSENT_MS else behind & self._unsent_to
+        )
+        return self._unsent_to
 
     def status(self) -> list[PeerStatus]:
         return list(map(self._status_of, self.outbox.peers))

@@ -1,0 +1,67 @@
+"""An accident in one region, under steady writes, does not empty another."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count, permutations
+
+import pytest
+
+from cacheservice.node.operations import Set
+from cacheservice.node.outbox.messages import RegionsConfig
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
+from tests.simulation.regions.history import History
+from tests.simulation.regions.region import Region
+from tests.simulation.test_flush import KEYS, hits, write
+from tests.simulation.virtual_time import run
+from tests.simulation.world import SimNode
+
+pytestmark = pytest.mark.slow
+
+
+async def keep_writing(host: SimNode) -> None:
+    for number in count():
+        host.spawn(host.serve(Set(f"page:{host.node_id}:{number % 20}", b"1"), 1_000))
+        await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("accident", ["two vanish", "switch fails"])
+def test_the_other_region_keeps_its_entries(accident: str) -> None:
+    async def story(eu: Region, us: Region) -> None:
+        await asyncio.gather(eu.until_whole(30), us.until_whole(30))
+        await asyncio.sleep(6)
+        await write(us, KEYS)
+        for host in eu.nodes.values():
+            host.spawn(keep_writing(host))
+        await asyncio.sleep(2)
+        if accident == "two vanish":
+            for node_id in ("n2", "n3"):
+                eu.network.hung.add(eu.nodes[node_id].address)
+                eu.kill(node_id, loses_power=True)
+        else:
+            eu.network.cut.update(permutations((host.address for host in eu.nodes.values()), 2))
+        await asyncio.sleep(22)
+        assert all(host.node.ownership.is_serving() for host in eu.nodes.values())
+        eu.network.cut.clear()
+        for node_id in sorted({"n2", "n3"} - eu.nodes.keys()):
+            eu.start(node_id)
+        await eu.until_whole(60)
+        await asyncio.sleep(5)
+        assert len(await hits(us)) == len(KEYS)
+
+    async def once() -> None:
+        namespaces = Namespaces(by_name={"page": NamespacePolicy(regions=RegionMode.INVALIDATE)})
+        regions: dict[str, Region] = {}
+        for seed, (name, peer, size) in enumerate((("eu", "us", 3), ("us", "eu", 1))):
+            config = RegionsConfig(name, (peer,), 1 << 20, lingering_bytes=1 << 20, backup_bytes=1 << 20)
+            regions[name] = Region(seed, config, regions, History(0), namespaces=namespaces)
+            for number in range(size):
+                regions[name].start(f"n{number + 1}")
+        try:
+            await story(*regions.values())
+            assert not any(region.bugs for region in regions.values())
+        finally:
+            for region in regions.values():
+                region.stop()
+
+    run(once())
