@@ -56,7 +56,9 @@ def set_(db: Database, args: list[bytes]) -> Reply:
     if condition == b"nx":
         db.keyspace.check_nx(db.key(name))
     old = db.get(name) if "get" in options or condition == b"ifeq" else None
-    if condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected):
+    if not condition:
+        db.keyspace.mark_replaced(db.key(name))
+    elif condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected):
         return old if "get" in options else None
     if expiry == b"keepttl":
         db.update(name, args[2])

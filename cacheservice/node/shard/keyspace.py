@@ -135,7 +135,7 @@ class Keyspace:
         may_be_lock = ttl_ms and exact and not head.load_ms
         if not may_be_lock:
             self._shard.limit_to_window(key, head)
-        self._replace(key)
+        self.mark_replaced(key)
         self._stage(key, Item("value", head, value))
 
     def update(self, key: str, value: bytes) -> None:
@@ -162,7 +162,7 @@ class Keyspace:
 
     def delete(self, key: str) -> bool:
         """Removes the entry, and returns whether there was one. Voids the key's lease in any case."""
-        self._replace(key)
+        self.mark_replaced(key)
         existed = bool(self.kind(key))
         self._stage(key, _MISSING)
         return existed
@@ -278,7 +278,8 @@ class Keyspace:
             return Item(self._kind_of(data, start), head, data, start, [(0, len(data))])
         return Item("value", head, data, start) if head.is_fresh(now) and not head.absent else _MISSING
 
-    def _replace(self, key: str) -> None:
+    def mark_replaced(self, key: str) -> None:
+        """Notes that the next write does not depend on the key's value, unless that was read before."""
         if key not in self._stored and key not in self.staged:
             self.replaced.append(key)
 
