@@ -168,6 +168,7 @@ class Agreement:
         self._clients_seen: tuple[int, int] | None = None
         """When clients first and last reached this node since it began to wait for silent voters."""
         self._has_met_seeds = False
+        self._has_had_majority = False
         self._pings: dict[str, asyncio.Task[Status | None]] = {}
         self._tasks: set[asyncio.Future[Any]] = set()
         self._needs_review = asyncio.Event()
@@ -360,8 +361,8 @@ class Agreement:
         self.on_vote()
         if joined and configuration.has_all_quorums:
             self.recovered = self.recovered._replace(has_journal_gap=False)  # The term has recorded it.
-        if configuration.volatile.majority_term:
-            self.silent_seeds = []
+        if joined and not configuration.volatile.is_minority:
+            self.silent_seeds, self._has_met_seeds, self._has_had_majority = [], True, True
         ownership.lease_until = 0
         self._renew_lease(_INFINITE_MS if len(configuration.members) == 1 else self._promised_at)
         _log_change(before, configuration)
@@ -454,21 +455,24 @@ class Agreement:
         ownership.has_clients = False
 
     async def _meet_seeds(self) -> None:
-        """Returns once the cluster has had a majority. The check may be slow, so no proposal waits for it."""
+        """Returns once this process has been in a majority. The check may be slow, so no proposal waits."""
         ownership = self._ownership
-        while not (ownership.joined and ownership.configuration.volatile.majority_term):
+        while not self._has_had_majority:
             term = ownership.term
             if ownership.joined:
-                await self._check_seeds(ownership.configuration.members)
+                await self._check_seeds(ownership.configuration.members, ownership.configuration)
                 self.reconsider()
             if term == ownership.term:
                 await self.changed(QUORUM_RETRY_TICKS * HEARTBEAT_MS)
 
-    async def _check_seeds(self, node_ids: Collection[str]) -> None:
-        own = self._status(-1)
-        silent = await self.missing_seeds(node_ids, awaits_closed_ports(own))
-        self.silent_seeds = silent or missing_pods(self.initial_pods, node_ids, own)
-        self._has_met_seeds = not self.silent_seeds
+    async def _check_seeds(self, node_ids: Collection[str], known: Configuration) -> None:
+        """After a restart of a known cluster, only the seeds that may be serving count."""
+        own, is_founding = self._status(-1), not (known.term and known.volatile.majority_term)
+        silent = await self.missing_seeds(node_ids, is_founding and awaits_closed_ports(own))
+        if is_founding:
+            silent = silent or missing_pods(self.initial_pods, node_ids, own)
+        if not self._has_had_majority:
+            self.silent_seeds, self._has_met_seeds = silent, not silent
 
     def _known_nodes(self) -> set[str]:
         """Returns the other nodes that hold keys or have a vote."""
@@ -692,6 +696,8 @@ class Agreement:
         statuses[self._node_id] = self._status(-1)
         if not knows_cluster(statuses):
             await self._prepare_founding(statuses)
+        elif all(status.is_new for status in statuses.values()):
+            await self._check_seeds(statuses, Survey(statuses).latest())
         closed = {each for each, is_closed in self.unreachable.items() if is_closed}
         starting = {each for each, status in statuses.items() if not (status.place or status.is_leaving)}
         ended = Survey(statuses).ended() - statuses.keys()
@@ -724,7 +730,8 @@ class Agreement:
             starting = {each for each, status in statuses.items() if not status.place}
             is_durable = any(map(needs_all_seeds, statuses.values()))
             participants = choose_participants(Survey(statuses), self._node_id)
-            await self._check_seeds(participants | (starting - set(self.initial_pods if is_durable else ())))
+            met = participants | (starting - set(self.initial_pods if is_durable else ()))
+            await self._check_seeds(met, Configuration())
             if is_durable and self.silent_seeds:
                 statuses |= {each: replace(status, place=None) for each, status in statuses.items()}
 

@@ -2,7 +2,8 @@
 
 A seed that does not respond may be serving behind a partition. So a node that finds no cluster waits for
 `join_timeout_seconds`. If it then founds one, that is a minority until it has met its seeds: it lists
-its writes, and yields to the earlier cluster.
+its writes, and yields to the earlier cluster. Nodes that all restart without a silent seed are a minority
+too, whatever their votes, so that they get its entries.
 
 Journaled entries and strict ones on disks cannot be merged. So a cluster that has them is founded by all
 seeds, however long that takes. The seeds of a StatefulSet omit pods without an address, so its initial pods

@@ -63,7 +63,7 @@ class Survey:
     is_needed: bool = False
     """Whether requests have reached the proposer PATIENCE_MS apart, while it waited for silent voters."""
     lacks_seeds: bool = False
-    """Whether seeds are missing; see joining.py. It matters only until the cluster has had a majority."""
+    """Whether seeds are missing; see joining.py. It matters only to processes that have had no majority."""
     min_members: int = 0
     """Fewer participants go on only as a majority."""
 
@@ -397,11 +397,20 @@ class _Succession:
         quorum = min(QUORUMS[guarantee](self._volatile_tally(placed, each)) for each in placed.voters)
         # Forgotten nodes and missing seeds may be serving by themselves. A fork shows that when they return.
         is_forced = any(2 * len(self._attending(each)) <= len(each) for each in placed.voters)
-        if (survey.forgotten and is_forced) or (survey.lacks_seeds and not placed.majority_term):
+        if (survey.forgotten and is_forced) or self._has_started_apart(placed):
             quorum = min(quorum, Quorum.MINORITY)
         return (
             quorum if quorum is Quorum.MAJORITY or len(self._present) >= survey.min_members else Quorum.NONE
         )
+
+    def _has_started_apart(self, placed: Placement) -> bool:
+        """Whether all participants have started without a node that may still be serving its entries."""
+        if not self._survey.lacks_seeds or any(
+            0 < self._last.seats[each].joined <= placed.majority_term for each in self._running
+        ):
+            return False
+        absent = dict(placed.voters[-1]).keys() - self._survey.statuses.keys()
+        return bool(absent) or not placed.majority_term
 
     def _volatile_tally(self, placed: Placement, voters: Voters) -> Tally:
         survey, counted = self._survey, self._counted(Guarantee.VOLATILE, voters)
