@@ -226,6 +226,7 @@ class Topology(_message.Message):
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     PROTECTED_KEYS_FIELD_NUMBER: _builtins.int
+    LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's name; nodes of other clusters are refused."""
     ring_epoch: _builtins.int
@@ -238,6 +239,10 @@ class Topology(_message.Message):
     """
     replication_factor: _builtins.int
     """How many nodes hold each entry now; at most one in each failure domain does."""
+    lacks_majority: _builtins.bool
+    """Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
+    Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
+    """
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """Every member that the node knows, dead and left ones included, by node id."""
@@ -256,10 +261,11 @@ class Topology(_message.Message):
         replication_factor: _builtins.int = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
         protected_keys: Global___ProtectedKeys | None = ...,
+        lacks_majority: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "members", b"members", "node_id", b"node_id", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "ring_epoch", b"ring_epoch", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "members", b"members", "node_id", b"node_id", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "ring_epoch", b"ring_epoch", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,6 +1,7 @@
 package cacheservice
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net/url"
@@ -20,6 +21,7 @@ import (
 const (
 	refreshPause = 250 * time.Millisecond // Between requests for the topology.
 	probePause   = time.Second            // Between probes of a node. A node that has failed is avoided for as long.
+	askTimeout   = time.Second            // For a node's response in the search for a majority.
 )
 
 // cluster routes calls to nodes, and follows the topology.
@@ -43,7 +45,8 @@ type view struct {
 	epoch uint64
 	nodes []*node // The ring's members in their order, then the seeds and the members that are said to be dead.
 
-	protected *pb.ProtectedKeys // Nil if unknown.
+	protected     *pb.ProtectedKeys // Nil if unknown.
+	lacksMajority bool              // The topology is from a node without a majority.
 }
 
 // node is the connection to one address.
@@ -100,16 +103,28 @@ func (c *cluster) refreshFrom(n *node) {
 	}
 }
 
-// followTopology serves refreshFrom until the client is closed.
+// followTopology serves refreshFrom until the client is closed. While the view lacks a majority, it searches for one.
 func (c *cluster) followTopology() {
+	nextSearch := time.After(0)
 	for {
+		var search <-chan time.Time
+		if c.view.Load().lacksMajority {
+			search = nextSearch
+		}
 		select {
 		case <-c.life.Done():
 			return
+		case <-search:
+			if topology := c.findMajority(); topology != nil {
+				if err := c.adopt(topology); err != nil {
+					c.log.Debug("cacheservice: could not follow the majority", "error", err)
+				}
+			}
+			nextSearch = time.After(probePause)
 		case n := <-c.outdated:
 			topology, err := n.describe()
 			if err == nil {
-				err = c.adopt(topology)
+				err = c.adopt(c.preferMajority(topology))
 			}
 			if err != nil {
 				c.log.Debug("cacheservice: could not refresh the topology", "address", n.address, "error", err)
@@ -119,13 +134,41 @@ func (c *cluster) followTopology() {
 	}
 }
 
+// preferMajority returns the topology to adopt. The client leaves a majority only if none of its nodes responds.
+func (c *cluster) preferMajority(offered *pb.Topology) *pb.Topology {
+	if v := c.view.Load(); offered.GetLacksMajority() && !v.lacksMajority && offered.ClusterId == v.id {
+		return cmp.Or(c.findMajority(), offered)
+	}
+	return offered
+}
+
+// findMajority asks all nodes, dead ones included, and returns the first topology with a majority, or nil.
+func (c *cluster) findMajority() *pb.Topology {
+	v := c.view.Load()
+	ctx, cancel := context.WithTimeout(c.life, askTimeout)
+	defer cancel()
+	topologies := make(chan *pb.Topology, len(v.nodes))
+	for _, n := range v.nodes {
+		go func() {
+			response, _ := pb.NewClusterServiceClient(n.conn).Describe(n.outgoing(ctx), &pb.DescribeRequest{})
+			topologies <- response.GetTopology()
+		}()
+	}
+	for range v.nodes {
+		if topology := <-topologies; topology != nil && topology.ClusterId == v.id && !topology.LacksMajority {
+			return topology
+		}
+	}
+	return nil
+}
+
 // adopt switches to a topology. With nil, it connects to the seeds.
 func (c *cluster) adopt(topology *pb.Topology) error {
 	old, next := c.view.Load(), &view{id: topology.GetClusterId(), ring: ring.New(topology), epoch: topology.GetRingEpoch()}
 	if topology != nil && len(next.ring.Members) == 0 {
 		return errNotReady
 	}
-	next.protected = topology.GetProtectedKeys()
+	next.protected, next.lacksMajority = topology.GetProtectedKeys(), topology.GetLacksMajority()
 	var addresses []string
 	for _, member := range next.ring.Members {
 		addresses = append(addresses, member.Address)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -269,3 +270,31 @@ def test_a_flush_after_a_merge_is_shown_until_it_ends(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 10_000)
     simulate(3, story)
+
+
+def test_clients_are_told_of_a_lost_majority_but_not_of_other_terms() -> None:
+    async def story(world: World) -> None:
+        told: list[tuple[str, bool]] = []
+
+        def tell(node_id: str) -> None:
+            told.append((node_id, world.nodes[node_id].node.agreement.lacks_majority))
+
+        for node_id in ("n1", "n2"):
+            world.nodes[node_id].node.agreement.on_majority_change = partial(tell, node_id)
+        world.crash("n3")
+        await asyncio.sleep(10)
+        world.start("n3")
+        joined = world.start("n4")
+        await world.until_whole(60)
+        await world.drain(joined)
+        await world.until_whole(60)
+        assert told == []
+        isolate(world, "n1")
+        await asyncio.sleep(3)
+        assert told == [("n1", True)]
+        await call(world, "n1", Increment("volatile:0", 1))
+        await heal(world)
+        await world.until_whole(60)
+        assert told == [("n1", True), ("n1", False)]
+
+    simulate(3, story, ALL_KINDS, has_disks=True)

@@ -7,6 +7,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from cacheservice.client.cluster import sides
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.futures import UPKEEP
@@ -31,6 +32,8 @@ class TopologyWatch:
 
     `targets` are the addresses that the user has chosen. A change of cluster id is accepted only from these:
     at any other address, a foreign cluster has reused the address of a departed node.
+
+    In a partition, the watch moves to the side with the majority; see sides.py.
     """
 
     def __init__(
@@ -48,6 +51,9 @@ class TopologyWatch:
         self._on_change = on_change
         self._watching: asyncio.Task[None] | None = None
         self._refreshing: asyncio.Task[None] | None = None
+        self._searching: asyncio.Task[None] | None = None
+        self._without_majority: Topology | None = None
+        """The latest topology if it lacks a majority, whether it is applied or waits for a search."""
         self._next_refresh_at = 0.0
         self._is_closed = False
         self.cluster_id = ""
@@ -70,19 +76,21 @@ class TopologyWatch:
 
     async def close(self) -> None:
         self._is_closed = True
-        tasks = [task for task in (self._watching, self._refreshing) if task is not None]
+        tasks = [task for task in (self._watching, self._refreshing, self._searching) if task is not None]
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
 
-    async def _watch(self) -> None:
+    async def _watch(self, first: str = "") -> None:
         backoff = Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
         is_reachable = False
         while True:
             was_reachable, is_reachable = is_reachable, False
             addresses = list(self._addresses())
             random.shuffle(addresses)
+            addresses.sort(key=first.__ne__)
+            first = ""
             for address in addresses:
                 topologies: Any = self._node(address).cluster.WatchTopology(WatchTopologyRequest())
                 try:
@@ -92,13 +100,14 @@ class TopologyWatch:
                             was_reachable or is_reachable
                         ) and response.topology.cluster_id != self.cluster_id
                         if is_early or not self._is_ours(address, response.topology):
-                            topologies.cancel()
                             break
                         is_reachable = True
                         backoff.reset()
-                        self._apply(response.topology)
+                        self._offer(response.topology)
                 except CallFailed:
                     continue
+                finally:
+                    topologies.cancel()
             await asyncio.sleep(backoff.next())
 
     async def _refresh(self, address: str, epoch: int) -> None:
@@ -111,7 +120,46 @@ class TopologyWatch:
         except CallFailed:
             return
         if self._is_ours(address, response.topology):
-            self._apply(response.topology)
+            self._offer(response.topology)
+
+    def _offer(self, topology: Topology) -> None:
+        if not sides.loses_majority(self.placement, topology):
+            self._apply(topology)
+        self._without_majority = topology if topology.lacks_majority else None
+        if topology.lacks_majority and (self._searching is None or self._searching.done()):
+            self._searching = asyncio.create_task(self._search(), name=UPKEEP, context=untraced_context())
+
+    async def _search(self) -> None:
+        while self._without_majority is not None:
+            found = await self._find_majority(self._without_majority)
+            if found is not None and found.cluster_id == self.cluster_id:
+                self._offer(found)
+                self._move_watch(found)
+            elif self._without_majority and sides.loses_majority(self.placement, self._without_majority):
+                self._apply(self._without_majority)
+            await asyncio.sleep(sides.search_pause())
+
+    async def _find_majority(self, topology: Topology) -> Topology | None:
+        # These tasks are not UPKEEP: if a SyncClient paused its event loop, no node would respond in time.
+        asks = [
+            asyncio.create_task(sides.majority_topology(self._node(address), topology.cluster_id))
+            for address in sides.addresses_to_ask(self._addresses(), topology)
+        ]
+        try:
+            for ask in asyncio.as_completed(asks):
+                if found := await ask:
+                    return found
+            return None
+        finally:
+            for task in asks:
+                task.cancel()
+
+    def _move_watch(self, topology: Topology) -> None:
+        """Watches the node that has sent the topology."""
+        if self._watching is not None and self.placement is not None:
+            self._watching.cancel()
+            address = self.placement.address_of(topology.node_id) or ""
+            self._watching = asyncio.create_task(self._watch(address), name=UPKEEP)
 
     def _is_ours(self, address: str, topology: Topology) -> bool:
         return address in self._targets or topology.cluster_id == self.cluster_id

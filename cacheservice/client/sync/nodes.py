@@ -1,17 +1,23 @@
-"""The nodes of a blocking client. It fetches the topology after calls, because no thread could watch it."""
+"""The nodes of a blocking client. It fetches the topology after calls, because no thread could watch it.
+
+Only the search for a majority has a thread, because it waits for nodes that are probably down.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
+from cacheservice.client.cluster import sides
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.errors import CacheServiceError
 from cacheservice.otel import untraced_context
 from cacheservice.rpc.channel import BlockingChannel, real_time
+from cacheservice.threads import try_start_thread
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 
 T = TypeVar("T")
@@ -20,6 +26,8 @@ MAX_AGE_SECONDS = 10.0
 """Age at which the topology is fetched again, even without a sign of a change."""
 MIN_AGE_SECONDS = 1.0
 """Minimum interval between two requests for the topology, and the limit of their duration."""
+SEARCH_SECONDS = 3.0
+"""Time after which a search for a majority asks no further node."""
 
 
 def run_to_completion(call: Coroutine[Any, Any, T]) -> T:
@@ -42,19 +50,28 @@ class BlockingNodes(Nodes):
     """Address of the node that has responded last, which is the one to ask for the topology."""
     refresh_at = 0.0
     """The time from which the next call should `refresh`."""
-    _refreshed_at = 0.0
+    _fetch_at = 0.0
+    _fetched_at = 0.0
+    _search_at = 0.0
     _topology = Topology()
 
     def expire_topology(self) -> None:
         """Records a sign of a change: a lost connection, or a response with another ring epoch."""
-        self.refresh_at = self._refreshed_at + MIN_AGE_SECONDS
+        self.refresh_at = self._fetch_at = self._fetched_at + MIN_AGE_SECONDS
 
     def refresh(self, zone: str, deadline: float) -> None:
-        """Fetches the topology, unless the deadline of the current call comes first."""
+        """Fetches the topology if that is due, unless the deadline of the current call comes first."""
         now = real_time()
-        if now >= deadline:
-            return
-        self._refreshed_at, self.refresh_at = now, now + MIN_AGE_SECONDS
+        if self._fetch_at <= now < deadline:
+            self._fetch(zone, now, deadline)
+        self.refresh_at = self._fetch_at
+        if self._topology.lacks_majority:
+            self._start_search(self._topology, zone)
+            self.refresh_at = min(self._fetch_at, now + MIN_AGE_SECONDS)
+
+    def _fetch(self, zone: str, now: float, deadline: float) -> None:
+        self._fetched_at = now
+        self.expire_topology()
         first, self.last_responder = self.last_responder, ""
         call = self.call(
             _describe, idempotent=True, timeout=min(deadline - now, MIN_AGE_SECONDS), first=first
@@ -65,10 +82,35 @@ class BlockingNodes(Nodes):
             return
         # A foreign cluster may have reused the address of a departed node.
         may_switch = address in self.targets and first in (address, "")
-        if topology.cluster_id == self._topology.cluster_id or may_switch:
+        if sides.loses_majority(self.placement, topology):
+            self._start_search(topology, zone)
+        elif topology.cluster_id == self._topology.cluster_id or may_switch:
             with suppress(ValueError):
                 self._apply(topology, zone)
-                self.refresh_at = now + MAX_AGE_SECONDS
+                self._fetch_at = now + MAX_AGE_SECONDS
+
+    def _start_search(self, offered: Topology, zone: str) -> None:
+        now = real_time()
+        if now >= self._search_at:
+            # A time rather than a flag, because the thread does not survive a fork.
+            self._search_at = now + SEARCH_SECONDS + sides.ASK_SECONDS
+            try_start_thread(partial(self._search, self._topology, offered, zone), "cacheservice search")
+
+    def _search(self, held: Topology, offered: Topology, zone: str) -> None:
+        """Applies a majority's topology, or else the offered one, unless a call has fetched a newer one."""
+        found, deadline = None, real_time() + SEARCH_SECONDS
+        addresses = sides.addresses_to_ask(self.addresses, offered)
+        while addresses and found is None and real_time() < deadline:
+            # A connection of its own, since the client may be closed meanwhile.
+            node = NodeStubs(addresses.pop(), self.certificates, channel_type=BlockingChannel)
+            try:
+                found = run_to_completion(sides.majority_topology(node, offered.cluster_id))
+            finally:
+                self._discard(node)
+        if self._topology is held or (found and self._topology.cluster_id == found.cluster_id):
+            with suppress(ValueError):
+                self._apply(found or offered, zone)
+        self._search_at = real_time() + sides.search_pause()
 
     def _apply(self, topology: Topology, zone: str) -> None:
         if topology != self._topology:

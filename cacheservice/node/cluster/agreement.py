@@ -131,6 +131,10 @@ class Agreement:
         """The nodes that the last poll found accused of late work. Only operators are told."""
         self.has_quorum = True
         """False if the last attempt to change the configuration found too few nodes."""
+        self.lacks_majority = True
+        """Whether this node has no term or quorum, or is in a minority or a half. Clients prefer others."""
+        self.on_majority_change: Callable[[], None] = lambda: None
+        """Called when `lacks_majority` has changed."""
         self.terms = 0
         """Number of configurations that this process has adopted."""
         self.recovered = Recovered()
@@ -386,8 +390,16 @@ class Agreement:
                     self._notify()
 
     def _notify(self) -> None:
+        self._note_majority()
         self._changed.set()
         self._changed = asyncio.Event()
+
+    def _note_majority(self) -> None:
+        ownership = self._ownership
+        lacks = not (self.has_quorum and ownership.term) or ownership.configuration.volatile.is_minority
+        if lacks != self.lacks_majority:
+            self.lacks_majority = lacks
+            self.on_majority_change()
 
     # Heartbeats.
 
@@ -408,6 +420,7 @@ class Agreement:
         if now - self._ticked_at > HEARTBEAT_MS + STALL_MS:
             self._stalled_until = now
         self._ticked_at = now
+        self._note_majority()
         self._note_clients(now)
         self._judge_work(now)
         known, members = self._known_nodes(), self._ownership.configuration.members

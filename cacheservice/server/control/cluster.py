@@ -23,7 +23,7 @@ class ClusterServicer:
         self._gossip = gossip
         self._settings = settings
         self._notifier = Notifier()
-        self.changed = self._notifier.changed
+        self.changed = node.agreement.on_majority_change = self._notifier.changed
         self.close = self._notifier.close
 
     async def Describe(self, request: pb.DescribeRequest, context: Context) -> pb.DescribeResponse:
@@ -52,6 +52,7 @@ class ClusterServicer:
                 for member in self._gossip.members
             ],
             protected_keys=self._protected_keys(),
+            lacks_majority=self._node.agreement.lacks_majority,
         )
 
     def _protected_keys(self) -> pb.ProtectedKeys:

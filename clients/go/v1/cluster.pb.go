@@ -416,6 +416,9 @@ type Topology struct {
 	Members []*Member `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
 	// Tells which failed invalidations a client must repeat. If it is absent, any key may be protected.
 	ProtectedKeys *ProtectedKeys `protobuf:"bytes,7,opt,name=protected_keys,json=protectedKeys,proto3" json:"protected_keys,omitempty"`
+	// Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
+	// Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
+	LacksMajority bool `protobuf:"varint,8,opt,name=lacks_majority,json=lacksMajority,proto3" json:"lacks_majority,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -497,6 +500,13 @@ func (x *Topology) GetProtectedKeys() *ProtectedKeys {
 		return x.ProtectedKeys
 	}
 	return nil
+}
+
+func (x *Topology) GetLacksMajority() bool {
+	if x != nil {
+		return x.LacksMajority
+	}
+	return false
 }
 
 // The keys with consistency = "strict" or journal = "write".
@@ -726,7 +736,7 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\bprotocol\x18\x0f \x01(\rR\bprotocol\x12\x1a\n" +
 	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12\x1a\n" +
 	"\boutlived\x18\x11 \x03(\x06R\boutlived\x12'\n" +
-	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\"\xaf\x02\n" +
+	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\"\xd6\x02\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +
@@ -736,7 +746,8 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\rvirtual_nodes\x18\x04 \x01(\rR\fvirtualNodes\x12-\n" +
 	"\x12replication_factor\x18\x05 \x01(\rR\x11replicationFactor\x121\n" +
 	"\amembers\x18\x06 \x03(\v2\x17.cacheservice.v1.MemberR\amembers\x12E\n" +
-	"\x0eprotected_keys\x18\a \x01(\v2\x1e.cacheservice.v1.ProtectedKeysR\rprotectedKeys\"N\n" +
+	"\x0eprotected_keys\x18\a \x01(\v2\x1e.cacheservice.v1.ProtectedKeysR\rprotectedKeys\x12%\n" +
+	"\x0elacks_majority\x18\b \x01(\bR\rlacksMajority\"N\n" +
 	"\rProtectedKeys\x12\x1d\n" +
 	"\n" +
 	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +

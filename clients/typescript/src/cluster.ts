@@ -2,12 +2,14 @@ import * as grpc from "@grpc/grpc-js";
 import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";
 import { CacheServiceClient } from "./generated/cacheservice/v1/cache.js";
-import { ClusterServiceClient, type Topology } from "./generated/cacheservice/v1/cluster.js";
+import { ClusterServiceClient, MemberState, type Topology } from "./generated/cacheservice/v1/cluster.js";
 import { Ring, ringMembers } from "./ring.js";
 
 const MIN_REFRESH_MS = 250;
 /** A member's address can change without a new ring epoch. */
 const MAX_REFRESH_MS = 5000;
+/** The time that nodes have to respond in the search for a majority, and the pause between two searches. */
+const SEARCH_MS = 1000;
 const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.max_receive_message_length": 1024 * 1024 * 1024,
   "grpc.enable_retries": 0,
@@ -40,8 +42,14 @@ export class Cluster {
   /** Connections to former members. They get no new calls, and are closed when idle. */
   readonly #departed = new Set<Connection>();
   #ring?: Ring;
+  /** The addresses of the ring's members. */
+  #members = new Set<string>();
   #topology?: Topology;
   #refreshedAt = -Infinity;
+  /** The latest topology if it lacks a majority, whether it is applied or waits for a search. */
+  #withoutMajority?: Topology;
+  /** Ends the search for a majority, or the pause after it. */
+  #stopSearch?: () => void;
 
   constructor(
     private readonly settings: ClusterSettings,
@@ -70,7 +78,9 @@ export class Cluster {
     const responsive = open.filter((each) => each.isResponsive);
     const untried = (responsive.length ? responsive : open).filter((each) => !tried?.has(each.address));
     const healthy = untried.filter((each) => each.isHealthy(now));
-    const best = healthy.length ? healthy : untried;
+    // A target that has left the ring may be serving behind a partition.
+    const members = healthy.filter((each) => this.#members.has(each.address));
+    const best = members.length ? members : healthy.length ? healthy : untried;
     return best[Math.floor(Math.random() * best.length)];
   }
 
@@ -95,7 +105,7 @@ export class Cluster {
     this.#refreshedAt = now;
     const options = { deadline: Date.now() + this.settings.timeoutMs };
     this.stub(ClusterServiceClient, connection.stub).describe({}, new grpc.Metadata(), options, (_, response) => {
-      if (response?.topology && this.#trusts(connection, response.topology)) this.#apply(response.topology);
+      if (response?.topology && this.#trusts(connection, response.topology)) this.#offer(response.topology);
     });
   }
 
@@ -110,6 +120,7 @@ export class Cluster {
   }
 
   close(): void {
+    this.#stopSearch?.();
     for (const connection of [...this.connections, ...this.#departed]) connection.close();
     this.#connections.clear();
     this.#departed.clear();
@@ -120,12 +131,57 @@ export class Cluster {
     return !this.#topology || clusterId === this.#topology.clusterId || this.mayReplaceCluster(connection);
   }
 
+  /** A topology that lacks a majority replaces a majority's only after a search has found no node with one. */
+  #offer(topology: Topology): void {
+    const held = this.#topology;
+    if (!topology.lacksMajority || held?.clusterId !== topology.clusterId || held.lacksMajority) this.#apply(topology);
+    this.#withoutMajority = topology.lacksMajority ? topology : undefined;
+    if (!this.#stopSearch) this.#search();
+  }
+
+  /** Asks all nodes, dead ones included, for a topology with a majority. It repeats that while there is none. */
+  #search(): void {
+    this.#stopSearch = undefined;
+    if (!this.#withoutMajority) return;
+    const members = this.#withoutMajority.members.filter(({ state }) => state !== MemberState.LEFT);
+    const waiting = new Set([...this.#connections.keys(), ...members.map(({ address }) => address)]);
+    const stops = [...waiting].map((address) =>
+      this.#ask(address, (topology) => {
+        if (!waiting.delete(address)) return;
+        const isFound = topology?.clusterId === this.#topology?.clusterId && topology?.lacksMajority === false;
+        if (!isFound && waiting.size) return;
+        this.#stopSearch?.();
+        const pause = setTimeout(() => this.#search(), SEARCH_MS).unref();
+        this.#stopSearch = () => clearTimeout(pause);
+        if (isFound) this.#offer(topology);
+        else if (this.#withoutMajority) this.#apply(this.#withoutMajority);
+      }),
+    );
+    this.#stopSearch = () => {
+      waiting.clear();
+      for (const stop of stops) stop();
+    };
+  }
+
+  /** Asks any address for its topology. Returns a function that must be called to end the call and its channel. */
+  #ask(address: string, onEnd: (topology?: Topology) => void): () => void {
+    const known = this.#connections.get(address)?.stub;
+    const stub = known ? this.stub(ClusterServiceClient, known) : this.#dial(ClusterServiceClient, address);
+    const options = { deadline: Date.now() + SEARCH_MS };
+    const call = stub.describe({}, new grpc.Metadata(), options, (_, response) => onEnd(response?.topology));
+    return () => {
+      call.cancel();
+      if (!known) stub.close();
+    };
+  }
+
   #apply(topology: Topology): void {
     const addresses = ringMembers(topology).map((member) => member.address);
     if (!addresses.length) return;
     const hasMoved = this.#ring?.members.some((member, index) => member.address !== addresses[index]);
     if (hasMoved || topology.ringEpoch !== this.#topology?.ringEpoch) this.#ring = new Ring(topology);
     this.#topology = topology;
+    this.#members = new Set(addresses);
     // The targets stay, because the members' own addresses may be unreachable from here.
     const wanted = new Set([...addresses, ...this.settings.targets]);
     for (const address of wanted) this.#connect(address);
@@ -146,9 +202,12 @@ export class Cluster {
 
   #connect(address: string): void {
     if (this.#connections.has(address)) return;
+    this.#connections.set(address, new Connection(address, this.#dial(CacheServiceClient, address), this.listener));
+  }
+
+  #dial<S>(service: Service<S>, address: string): S {
     const options = { ...CHANNEL_OPTIONS, ...this.settings.channelOptions, interceptors: [this.#addHeaders] };
-    const stub = new CacheServiceClient(address, this.settings.credentials, options);
-    this.#connections.set(address, new Connection(address, stub, this.listener));
+    return new service(address, this.settings.credentials, options);
   }
 
   readonly #addHeaders: grpc.Interceptor = (options, nextCall) =>

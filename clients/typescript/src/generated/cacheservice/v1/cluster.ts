@@ -71,6 +71,7 @@ export interface Topology {
   replicationFactor: number;
   members: Member[];
   protectedKeys: ProtectedKeys | undefined;
+  lacksMajority: boolean;
 }
 
 export interface ProtectedKeys {
@@ -457,6 +458,7 @@ function createBaseTopology(): Topology {
     replicationFactor: 0,
     members: [],
     protectedKeys: undefined,
+    lacksMajority: false,
   };
 }
 
@@ -485,6 +487,9 @@ export const Topology: MessageFns<Topology> = {
     }
     if (message.protectedKeys !== undefined) {
       ProtectedKeys.encode(message.protectedKeys, writer.uint32(58).fork()).join();
+    }
+    if (message.lacksMajority !== false) {
+      writer.uint32(64).bool(message.lacksMajority);
     }
     return writer;
   },
@@ -558,6 +563,14 @@ export const Topology: MessageFns<Topology> = {
             message.protectedKeys = ProtectedKeys.decode(reader, reader.uint32());
             continue;
           }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.lacksMajority = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -584,6 +597,7 @@ export const Topology: MessageFns<Topology> = {
     message.protectedKeys = (object.protectedKeys !== undefined && object.protectedKeys !== null)
       ? ProtectedKeys.fromPartial(object.protectedKeys)
       : undefined;
+    message.lacksMajority = object.lacksMajority ?? false;
     return message;
   },
 };
