@@ -9,7 +9,7 @@
    it, the entries are placed by the target ring, and all ranks are equal.
 5. Volatile entries outlast the nodes that may have replaced them. If the sides of a partition meet, one wins
    (`Survey.latest`), and the other offers its writes (replication/reconciliation.py). If it cannot list them,
-   a gradual flush begins. Only if both have had a majority are all volatile entries dropped at once.
+   a gradual flush begins. Only if two majorities meet are all volatile entries dropped at once.
 6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
    another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
 
@@ -254,8 +254,13 @@ class _Succession:
         before = self._latest_placements()
         quorums = {guarantee: self._quorum(guarantee, placed) for guarantee, placed in before.items()}
         live = {guarantee: placed for guarantee, placed in before.items() if quorums[guarantee]}
-        diverged = {node_id for node_id, status in self._present.items() if _has_diverged(status, live)}
-        is_outdated = any(_has_unlisted_majority(*each, last.volatile) for each in self._present.items())
+        unlisted = {
+            each
+            for each, status in self._present.items()
+            if _has_unlisted_majority(each, status, last.volatile)
+        }
+        diverged = unlisted | {each for each, status in self._present.items() if _has_diverged(status, live)}
+        is_outdated = any(not self._present[each].vote.accepted.volatile.is_minority for each in unlisted)
         unbroken = set() if is_outdated else self._running - diverged
         seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
         target = self._target(seats)
@@ -268,7 +273,8 @@ class _Succession:
             self._present[each].restored for each in self._present.keys() - self._running
         )
         needs_flush = not is_outdated and any(
-            _has_incomplete_list(*each, last.volatile) for each in self._present.items()
+            each in unlisted or _has_incomplete_list(each, status, last.volatile)
+            for each, status in self._present.items()
         )
         reported = [flush for each in self._survey.statuses.values() for flush in each.progress.flushes]
         next_ = replace(
