@@ -99,7 +99,11 @@ async def _ask_cluster(targets: Sequence[str]) -> tuple[dict[str, StatusResponse
             for reply in await asyncio.gather(*calls):
                 if isinstance(reply, StatusResponse) and reply.cluster_id == first.cluster_id:
                     found[reply.node_id] = reply
-    return found, sorted({node_id for node_id, _ in asked if node_id}.difference(found))
+        silent = sorted({node_id for node_id, _ in asked if node_id}.difference(found))
+        # The first reply is as old as the timeouts, and may be from before its node noticed the silence.
+        if silent and isinstance(reply := await _ask(client, relay), StatusResponse):
+            found[reply.node_id] = reply
+    return found, silent
 
 
 def _others(status: StatusResponse) -> list[tuple[str, str]]:

@@ -91,6 +91,7 @@ class Node:
         self.on_view: Callable[[ClusterView], None] | None = None
         """Called with each new view."""
         self._on_settled = on_settled
+        self.on_term: Callable[[], object] = lambda: None
         self._term_began = asyncio.Event()
         self._drained = asyncio.Event()
         node_id, peers, timeout_ms = config.node_id, self.peers, config.replication_timeout_ms
@@ -350,6 +351,7 @@ class Node:
         self._spare_replicas.term_began(is_moving=ownership.configuration.is_moving)
         self._term_began.set()
         self._on_progress()
+        self.on_term()
 
     def _unconfirmed_ms(self) -> int:
         """Returns the time since another member confirmed this node's term; 0 if this node is no member."""

@@ -301,6 +301,7 @@ class NodeServer:
 
         After that, the next node can be stopped without losing entries.
         """
+        self._node.on_term = self._readiness.changed
         await self._readiness.until_ready(self._settings.warmup_timeout_seconds)
 
     async def _must_wait_to_join(self, patient_until: int) -> bool:
@@ -527,7 +528,12 @@ class NodeServer:
 
     def _pending_handoffs(self) -> str:
         # After the loss of all nodes, the others hand over only once they have read their snapshots, too.
-        awaited = [] if self._snapshots.restorer.is_serving_early else self._node.awaited()
+        # No handoff goes on while one of them has not restarted, and meanwhile no pod would be ready.
+        ownership = self._node.ownership
+        is_short = ownership.joined and not all(
+            each.process for each in ownership.configuration.seats.values()
+        )
+        awaited = [] if is_short or self._snapshots.restorer.is_serving_early else self._node.awaited()
         return f"{', '.join(awaited)} may have entries for this node" if awaited else ""
 
     def _on_id_conflict(self, address: str) -> None:

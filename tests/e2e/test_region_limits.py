@@ -131,6 +131,7 @@ def test_no_snapshot_brings_back_what_another_region_has_deleted(pair: Pair, tmp
         if address != us_node.address:
             with Redis.from_url(eu_node.redis_url) as eu:
                 eu.delete("user:1")
+            wait_until(lambda: eu_node.stats().regions[0].lag_seconds > 4, "the link is known to be behind")
     wait_until(lambda: eu_node.stats().regions[0].gaps, "the crash is a gap")
     wait_quiet(pair)
     eu_node.kill()

@@ -17,7 +17,7 @@ def wait_for(client: SyncClient[bytes], values: Mapping[str, bytes]) -> None:
 
 
 def test_two_regions_survive_a_cut_a_crash_a_replacement_and_a_stop(tmp_path: Path) -> None:
-    with ProcessRegions(["eu", "us"], 2, delay=0.08, folder=tmp_path, namespaces=NAMESPACES) as regions:
+    with ProcessRegions(["eu", "us"], 3, delay=0.08, folder=tmp_path, namespaces=NAMESPACES) as regions:
         with (
             SyncClient(regions["eu"].addresses, timeout=30) as eu,
             SyncClient(regions["us"].addresses, timeout=30) as us,

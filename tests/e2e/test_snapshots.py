@@ -48,6 +48,20 @@ def test_a_cluster_that_was_gone_has_its_entries_again(tmp_path: Path, ends: str
     assert {key: value for key, value in found.items() if value} == LEFT
 
 
+def test_restarted_nodes_are_ready_without_one_that_stays_away(tmp_path: Path) -> None:
+    with started(tmp_path / "logs", "--data-dir", str(tmp_path / "data")) as cluster:
+        with SyncClient(cluster.addresses, timeout=30) as client:
+            client.set_many(VALUES)
+        assert cluster.stop() == [0, 0, 0]
+        for node in cluster.nodes[1:]:
+            node.restart(wait=False)
+        for node in cluster.nodes[1:]:
+            node.wait_ready()
+            assert "may have entries for this node" not in node.log.read_text()
+        with SyncClient([node.address for node in cluster.nodes[1:]], timeout=30) as client:
+            assert client.get_many(list(VALUES)) == VALUES
+
+
 @pytest.mark.parametrize("fault", ["unwritable folder", "damaged file of a worker"])
 def test_a_node_that_cannot_use_its_files_says_so_and_exits(tmp_path: Path, fault: str) -> None:
     folder = tmp_path / "data" / ("n1-w0" if "worker" in fault else "n1")

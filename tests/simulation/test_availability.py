@@ -174,7 +174,7 @@ def test_a_cluster_that_was_founded_without_a_seed_names_it() -> None:
         await asyncio.sleep(15)
         minority = (await check(world, "n3", ALL)).warnings[0]
         assert (minority.cause, len(minority.unreachable)) == (Cause.MINORITY, 2)
-        assert "from seeds" in minority.action
+        assert "seeds that are gone" in minority.action
         has_met_seeds = replace(facts_of(world.nodes["n3"].node), silent_seeds=frozenset())
         assert not assess(has_met_seeds).warns_of(Cause.MINORITY)
 

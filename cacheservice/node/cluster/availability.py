@@ -340,7 +340,9 @@ def _minority(facts: Facts, missed: frozenset[str]) -> Problem:
     side = _subject(facts.configuration.members, "serves", "serve")
     names = format_names(missed) if missed else "the other nodes"
     instead = (
-        "remove what is gone for good from seeds" if facts.silent_seeds else "replace what is off for good"
+        "delete the pods or seeds that are gone for good"
+        if facts.silent_seeds
+        else "replace what is off for good"
     )
     return Problem(
         Cause.MINORITY,
@@ -363,7 +365,10 @@ def _too_small(facts: Facts, absent: Collection[str]) -> Iterator[Problem]:
     ring = facts.view.ring
     domains = ring.failure_domain_count
     counts = Counter(each.failure_domain for each in ring.members if each.failure_domain)
-    size, action = f"the ring has {_count(domains, 'node', 'nodes')}", "add nodes"
+    size, action = (
+        f"the ring has {_count(domains, 'node', 'nodes')}",
+        "add nodes, or see why one does not start",
+    )
     if shared := [repr(name) for name, count in counts.items() if count > 1]:
         size = f"the nodes are in {_count(domains, 'failure domain', 'failure domains')}"
         size += f" (shared: {format_names(shared)})"

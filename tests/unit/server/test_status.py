@@ -82,7 +82,8 @@ async def test_a_node_that_stays_alone_logs_missing_replicas_unless_it_is_meant_
     await started(stack, join_timeout_seconds=0, **given)
     await until(lambda: bool(logged(caplog, "1 copy")))
     assert logged(caplog, "1 copy") == [
-        "each entry has 1 copy, but replication_factor is 2: the ring has 1 node. To do: add nodes"
+        "each entry has 1 copy, but replication_factor is 2: the ring has 1 node. "
+        "To do: add nodes, or see why one does not start"
     ]
     causes = [each.cause for each in (await status_of(stack, standalone)).warnings]
     assert causes == ["entries-have-too-few-copies", "fewer-than-three-nodes"]
