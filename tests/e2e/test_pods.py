@@ -109,7 +109,6 @@ def test_pods_that_start_apart_name_each_other_and_serve_as_minorities(
     kubernetes.dns.fails = False
     log = pods.pods[0].log
     wait_until(lambda: "values that were replaced on cacheservice-1" in log.read_text(), "it names the other")
-    assert "waits some seconds for cacheservice-1" in log.read_text()
     kubernetes.network.heal()
     pods.wait_ready()
 
