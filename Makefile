@@ -65,7 +65,7 @@ simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (half an hour
 faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (an hour; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults $(SCENARIOS) $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) \
 	    $(if $(STRICT),--strict) $(if $(BUSY),--busy) $(if $(REDIS),--redis) $(if $(EXPLAIN),--explain)
-accidents: $(VENV)/test ## Measure outages and lost entries of real nodes in accidents (15 minutes; needs root; see tests/faults)
+accidents: $(VENV)/test ## Measure outages and lost entries of real nodes in accidents (ten minutes; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults.accidents $(SCENARIOS) $(JOBS:%=--jobs %) \
 	    $(if $(REDIS),--redis $(if $(filter only,$(REDIS)),only,beside)) $(if $(EXPLAIN),--explain)
 fuzz: $(VENV)/test ## Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
