@@ -792,10 +792,11 @@ def _responses(node_ids: list[str], statuses: list[Status | None]) -> dict[str, 
 
 
 def _log_change(before: Configuration, after: Configuration) -> None:
-    unheard = before.volatile.absent_voters(after.seats) if before.term and not before.may_be_split else set()
+    voters = dict(before.volatile.voters[-1]) if before.term and not before.may_be_split else {}
+    unheard = before.volatile.absent_voters(after.seats).intersection(voters) if voters else set()
     if not after.volatile.disks and (not before.term or before.volatile.disks):
         _log.warning("dropping any entries of default keys: no node has an up-to-date copy of them")
-    elif unheard and 2 * len(unheard) >= len(before.volatile.voters[-1]):
+    elif unheard and 2 * len(unheard) >= len(voters):
         _log.warning(
             "keeping the entries of default keys, although some may be outdated: %s may have changed them "
             "(docs/consistency.md#without-a-majority)",

@@ -100,4 +100,5 @@ class Lateness:
         if 2 * len(late) < len(members):
             return [each for each in late if peers[each].score >= LATE_TICKS]
         silent = sum([peers[each].is_silent and peers[each].score == LATE_TICKS for each in late])
-        return [self._node_id] if silent > 1 and 2 * silent >= len(members) else []
+        is_own_fault = self._node_id in members and silent > 1 and 2 * silent >= len(members)
+        return [self._node_id] if is_own_fault else []

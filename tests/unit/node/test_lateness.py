@@ -1,0 +1,44 @@
+"""The verdicts on slow nodes. tests/simulation/scenarios shows their effect on a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import pytest
+
+from cacheservice.node.cluster.lateness import FIRST_BACKOFF_MS, LATE_TICKS, Lateness
+
+TICK_MS = 250
+
+
+def judge(lateness: Lateness, members: str, silent: Collection[str], now: int = 0, ticks: int = 0) -> int:
+    """Runs heartbeats, by default enough for a verdict. Returns the time of the last."""
+    for _ in range(ticks or LATE_TICKS + 1):
+        for node_id in members.replace("a", ""):
+            if node_id in silent:
+                lateness.missed(node_id)
+            else:
+                lateness.answered(node_id, is_late=False)
+        now += TICK_MS
+        lateness.tick(dict.fromkeys(members, 1), now)
+    return now
+
+
+@pytest.mark.parametrize(
+    ("members", "silent", "accused"),
+    [("abc", "", ""), ("abc", "c", "c"), ("ab", "b", ""), ("abc", "bc", "a"), ("bc", "bc", "")],
+    ids=["healthy", "one is late", "one of two", "own fault", "own fault while excluded"],
+)
+def test_whom_node_a_accuses(members: str, silent: str, accused: str) -> None:
+    lateness = Lateness("a")
+    judge(lateness, members, silent)
+    assert lateness.accused == set(accused)
+
+
+def test_an_accusation_lasts_twice_as_long_after_a_relapse() -> None:
+    lateness, now, backoff = Lateness("a"), 0, FIRST_BACKOFF_MS // TICK_MS
+    for is_still_accused in (False, True):
+        now = judge(lateness, "abc", "c", now)
+        assert lateness.accused == {"c"}
+        now = judge(lateness, "ab", "", now, backoff)
+        assert bool(lateness.accused) is is_still_accused
