@@ -155,8 +155,7 @@ async def test_who_is_found_at_a_seed_is_to_have_its_name(
     first = await start(node_id="n1", **files)
     seeds = (f"localhost:{first.port}",)
     second, _ = await joining(stack, node_id="n2", seeds=seeds, **files)
-    await until(lambda: f"waits for {address_of(first)}," in caplog.text)
-    assert f"; {address_of(first)}: " in caplog.text
+    await until(lambda: f"serving alone until one does; {address_of(first)}: " in caplog.text)
     await until(lambda: "hostname" in second._gossip.describe_seed_errors().lower())
     assert [member.node_id for member in second._gossip.members] == ["n2"]
     client = authority.issue(tmp_path / "client", "client")
