@@ -119,7 +119,7 @@ class Agreement:
         self.missing_seeds: Callable[[Collection[str], bool], Awaitable[list[str]]] = _no_seeds
         """Returns the seeds that are none of the given nodes; those with closed ports only if asked to."""
         self.silent_seeds: list[str] = []
-        """The seeds and pods that the cluster has lacked since it was founded."""
+        """The seeds and pods that were missing at the last check; empty once this process had a majority."""
         self.initial_pods: tuple[str, ...] = ()
         """The nodes that a starting cluster waits for even if the seeds omit them; see joining.py."""
         self.unreachable = peers.unreachable
@@ -449,11 +449,10 @@ class Agreement:
 
     def _judge_work(self, now: int) -> None:
         seats, accused = self._ownership.configuration.seats, self.lateness.accused
-        if self._stalled_until == now or not self._ownership.configuration.members.isdisjoint(
-            self.unreachable
-        ):
+        members = {node_id: seat.process for node_id, seat in seats.items() if seat.joined}
+        if self._stalled_until == now or not members.keys().isdisjoint(self.unreachable):
             self.lateness.excuse_all()
-        self.lateness.tick({node_id: seat.process for node_id, seat in seats.items() if seat.joined}, now)
+        self.lateness.tick(members, now)
         for node_id in sorted(self.lateness.accused - accused):
             _log.warning("%s keeps holding up writes; check its network, processor and disk", node_id)
         if self.lateness.accused != accused:
@@ -570,10 +569,10 @@ class Agreement:
             )
 
     def _learn(self, node_id: str, status: Status, sent_at: int) -> None:
-        if not status.progress.has_failing_disk:
-            self.failing_disks.discard(node_id)
-        else:
+        if status.progress.has_failing_disk:
             self.failing_disks.add(node_id)
+        else:
+            self.failing_disks.discard(node_id)
         _, theirs, is_committed = status.vote
         if is_committed:
             self._commit(theirs.term)
