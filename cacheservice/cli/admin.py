@@ -86,7 +86,7 @@ def ping(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
                     **reply
                 )
             )
-            print_problems(status, with_warnings=False)
+            print_problems(status, with_size=False)
     if any("error" in reply for reply, _ in replies):
         raise typer.Exit(1)
 

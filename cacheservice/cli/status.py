@@ -20,6 +20,7 @@ _ROUNDS = 2
 """After the targets, the nodes that they know are asked, and then those that these know."""
 _MAX_FINDINGS = 5
 """Maximum number of reasons for each kind of key, and of warnings, on the screen."""
+_SMALL = ("entries-have-too-few-copies", "fewer-than-three-nodes")
 
 
 @with_tls_flags
@@ -50,10 +51,14 @@ async def status_of_targets(addresses: Sequence[str]) -> ClusterStatus:
     return merge_statuses([reply for reply in replies if isinstance(reply, StatusResponse)])
 
 
-def print_problems(merged: ClusterStatus, *, with_warnings: bool = True) -> None:
-    """Prints a line for each problem, for other commands. What to do depends on nodes that were not asked."""
+def print_problems(merged: ClusterStatus, *, with_size: bool = True) -> None:
+    """Prints a line for each problem, for other commands. What to do depends on nodes that were not asked.
+
+    Without `with_size`, a cluster that is merely small is no problem.
+    """
     lines = [f"{verdict.headline}: {each.reason}" for verdict in merged.verdicts for each in verdict.findings]
-    for line in [*lines, *(each.reason for each in merged.warnings if with_warnings)]:
+    warnings = [each.reason for each in merged.warnings if with_size or each.cause not in _SMALL]
+    for line in [*lines, *warnings]:
         print(f"warning: {printable(line)}", flush=True)
     if lines:
         print("`cacheservice status` says what to do", flush=True)
@@ -99,11 +104,17 @@ async def _ask_cluster(targets: Sequence[str]) -> tuple[dict[str, StatusResponse
             for reply in await asyncio.gather(*calls):
                 if isinstance(reply, StatusResponse) and reply.cluster_id == first.cluster_id:
                     found[reply.node_id] = reply
-        silent = sorted({node_id for node_id, _ in asked if node_id}.difference(found))
+        silent = {node_id for node_id, _ in asked}.union(*map(_missed, found.values())) - {"", *found}
         # The first reply is as old as the timeouts, and may be from before its node noticed the silence.
         if silent and isinstance(reply := await _ask(client, relay), StatusResponse):
             found[reply.node_id] = reply
-    return found, silent
+    return found, sorted(silent)
+
+
+def _missed(status: StatusResponse) -> list[str]:
+    """Returns the ids of the nodes that one misses. It may have no address for them, as for a Pending pod."""
+    problems = [*status.warnings, *(keys.problem for keys in status.keys)]
+    return [name for problem in problems for name in problem.unreachable if ":" not in name]
 
 
 def _others(status: StatusResponse) -> list[tuple[str, str]]:

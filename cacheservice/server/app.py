@@ -279,18 +279,19 @@ class NodeServer:
         seconds, others = settings.join_timeout_seconds, any(seed != own for seed in settings.seeds)
         has_seeds = others or bool(self._siblings)
         patient_until = self._clock.now_ms() + round(seconds * 1_000)
-        has_joined = not has_seeds or await self._gossip.joined(seconds, others=others)
+        if has_seeds:
+            await self._gossip.joined(seconds, others=others)
         while await self._must_wait_to_join(patient_until):
-            has_joined = await self._gossip.joined(0, others=others)
-        if not has_joined:
-            _log.warning(
-                "no seed answered; serving alone until one does%s", self._gossip.describe_seed_errors()
-            )
+            pass
         await self._gossip.holds_id()
         await self._snapshots.restore(self._node, lambda: self._core.members)
         while settings.data_dir and await self._must_wait_to_join(patient_until):
             pass  # A partition may have begun during the restore.
         await self._gossip.holds_id()
+        if has_seeds and not await self._gossip.joined(0, others=others):
+            _log.warning(
+                "no seed answered; serving alone until one does%s", self._gossip.describe_seed_errors()
+            )
         self._admission.is_open = True
         self._server.release()
         await self._gossip.enter()
@@ -329,7 +330,8 @@ class NodeServer:
         awaited = self._snapshots.restorer.awaited
         if self._health.reason or awaited is None:
             return self._health.reason
-        waits = f", and waits for {format_names(awaited)}" if awaited else ""
+        others = set(awaited) - {self._settings.node_id}
+        waits = f", and waits for {format_names(others)}" if others else ""
         return f"it restores its files{waits}. Nothing: it then serves by itself"
 
     def has_stable_ring(self, members: int) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS
@@ -79,6 +80,7 @@ class NodeStatus:
 
     def current(self) -> Availability:
         facts = facts_of(self._node, self._starting(), self._name_of)
+        facts = replace(facts, missing_pods=self._missing_pods())
         if facts != self._facts:  # While a node is away, an assessment walks the whole ring.
             self._facts, self._assessed = facts, assess(facts)
         return self._debouncer.lasting(self._assessed, self._clock.now_ms())
@@ -119,6 +121,11 @@ class NodeStatus:
                 _log_changes(logged, found, {*self._node.agreement.unreachable, *self._node.peers.view.dead})
                 logged = found
             await asyncio.sleep(HEARTBEAT_MS / 1_000)
+
+    def _missing_pods(self) -> frozenset[str]:
+        """Only the first pod exists at any size of the StatefulSet."""
+        known = (member.node_id for member in self._gossip.members)
+        return frozenset(self._settings.initial_node_ids[:1]).difference(known)
 
     def _name_of(self, seed: str) -> str:
         known = (member.node_id for member in self._gossip.members if member.address == seed)

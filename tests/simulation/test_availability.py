@@ -136,6 +136,23 @@ def test_nodes_that_return_without_their_disks_are_named() -> None:
     simulate(3, story, ALL_KINDS, has_disks=True)
 
 
+def test_strict_keys_without_disks_are_not_told_to_bring_data_back() -> None:
+    async def story(world: World) -> None:
+        isolate(world, "n1")
+        await asyncio.sleep(5)
+        assert action(said(world, "n1"), Guarantee.STRICT).startswith("repair the network to n2, n3; only if")
+        for name in ("n2", "n3"):
+            world.crash(name)
+        await heal(world)
+        for name in ("n2", "n3"):
+            world.start(name)
+        await world.until_whole(60)
+        found = await check(world, "n1", ALL, NONE)
+        assert action(found, Guarantee.STRICT).startswith("run `cacheservice forget n2 n3`")
+
+    simulate(3, story, Namespaces(NamespacePolicy(), {"strict": NamespacePolicy(is_strict=True)}))
+
+
 def test_a_node_with_one_cut_link_serves_by_forwarding() -> None:
     async def story(world: World) -> None:
         world.network.part([world.nodes["n2"].address], [world.nodes["n3"].address])
@@ -174,9 +191,13 @@ def test_a_cluster_that_was_founded_without_a_seed_names_it() -> None:
         await asyncio.sleep(15)
         minority = (await check(world, "n3", ALL)).warnings[0]
         assert (minority.cause, len(minority.unreachable)) == (Cause.MINORITY, 2)
-        assert "seeds that are gone" in minority.action
-        has_met_seeds = replace(facts_of(world.nodes["n3"].node), silent_seeds=frozenset())
-        assert not assess(has_met_seeds).warns_of(Cause.MINORITY)
+        assert "seeds" in minority.action
+        facts = facts_of(world.nodes["n3"].node)
+        assert not assess(replace(facts, silent_seeds=frozenset())).warns_of(Cause.MINORITY)
+        for seeds, names in ({"10.0.0.1:7700"}, "10.0.0.1:7700"), ({"10.0.0.1:7700", "n1"}, "n1"):
+            minority = assess(replace(facts, silent_seeds=frozenset(seeds))).warnings[0]
+            assert minority.reason.endswith(f"replaced on {names}")
+            assert ("old address" in minority.action) == (len(seeds) == 1)
 
     simulate(2, story)
 

@@ -109,6 +109,9 @@ class Facts:
     failing_disks: frozenset[str] = frozenset()
     slow_nodes: frozenset[str] = frozenset()
     silent_seeds: frozenset[str] = frozenset()
+    """Names where they are known, and otherwise host:port."""
+    missing_pods: frozenset[str] = frozenset()
+    """Pods that the StatefulSet must have, and gossip has not met. DNS omits one that is Pending."""
     is_flushing_after_merge: bool = False
 
 
@@ -216,13 +219,15 @@ def _no_quorum(facts: Facts, absent: Collection[str]) -> Problem:
 
 
 def _waits_for(facts: Facts, cause: Cause, what: str, absent: Collection[str]) -> Problem:
-    command = f"cacheservice forget {' '.join(sorted(absent))}"
-    return Problem(
-        cause,
-        f"{what}: {_away(facts, absent)}",
-        f"bring {format_names(absent)} back with the same data; only if it is lost, run `{command}`",
-        facts.unreachable.intersection(absent),
-    )
+    names, forget = format_names(absent), f"run `cacheservice forget {' '.join(sorted(absent))}`"
+    current = facts.configuration
+    if any(seat.disk != seat.process for seat in current.seats.values()):
+        action = f"bring {names} back with the same data; only if it is lost, {forget}"
+    elif current.members.issuperset(absent) and facts.unreachable.isdisjoint(absent):
+        action = f"{forget}: without a data_dir, a node's data ends with its process"
+    else:
+        action = f"repair the network to {names}; only if they have stopped, {forget}"
+    return Problem(cause, f"{what}: {_away(facts, absent)}", action, facts.unreachable.intersection(absent))
 
 
 def _away(facts: Facts, absent: Collection[str]) -> str:
@@ -299,14 +304,14 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
     """`blamed` are the silent nodes that an outage names already."""
     current, view = facts.configuration, facts.view
     in_ring = {each.node_id for each in view.ring.members}
-    down = (view.dead & facts.recently_dead) | (facts.unreachable & in_ring)
+    down = (view.dead & facts.recently_dead) | (facts.unreachable & in_ring) | facts.missing_pods
     absent = down
     missed = (facts.silent_seeds | current.volatile.absent_voters(current.seats)) - current.members
     # A new cluster takes a moment to notice that its last seed has joined.
     lacks_majority = current.volatile.is_minority and (missed or current.volatile.majority_term)
     if lacks_majority and not facts.has_too_few_members:
         yield _minority(facts, missed)
-        blamed, absent = blamed | missed, down | missed
+        blamed, absent = blamed | missed, down | _best_names(missed)
     if facts.is_flushing_after_merge:
         yield Problem(
             Cause.MERGE_FLUSH,
@@ -338,18 +343,25 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
 
 def _minority(facts: Facts, missed: frozenset[str]) -> Problem:
     side = _subject(facts.configuration.members, "serves", "serve")
-    names = format_names(missed) if missed else "the other nodes"
-    instead = (
-        "delete the pods or seeds that are gone for good"
-        if facts.silent_seeds
-        else "replace what is off for good"
-    )
-    return Problem(
-        Cause.MINORITY,
-        f"{side} without a majority, and may return values that were replaced on {names}",
-        f"bring {names} back, or {instead}",
-        missed,
-    )
+    names = format_names(_best_names(missed)) if missed else "the other nodes"
+    if missed and all(map(_is_address, missed)):
+        action = f"bring {names} back, or remove it from seeds; DNS may keep a pod's old address for a minute"
+    elif facts.silent_seeds:
+        action = f"bring {names} back, or delete the pods or seeds that are gone for good"
+    else:
+        action = f"bring {names} back, or replace what is off for good"
+    reason = f"{side} without a majority, and may return values that were replaced on {names}"
+    return Problem(Cause.MINORITY, reason, action, missed)
+
+
+def _is_address(name: str) -> bool:
+    """Whether a missed node is known only as a seed's host:port."""
+    return ":" in name
+
+
+def _best_names(missed: frozenset[str]) -> frozenset[str]:
+    """Omits the addresses if there are node ids, which may stand for the same nodes."""
+    return frozenset(each for each in missed if not _is_address(each)) or missed
 
 
 def _excluded(excluded: Collection[str], slow: Collection[str]) -> Problem:
@@ -377,7 +389,9 @@ def _too_small(facts: Facts, absent: Collection[str]) -> Iterator[Problem]:
         action = f"bring {format_names(absent)} back, or start other nodes instead"
     if ring.replicas_missing:
         copies = _count(domains, "copy", "copies")
-        reason = f"each entry has {copies}, but replication_factor is {ring.replication_factor}: {size}"
+        # The others may run behind a partition, with enough copies.
+        where = f" on {format_names([each.node_id for each in ring.members])}" if absent else ""
+        reason = f"each entry{where} has {copies}, but replication_factor is {ring.replication_factor}: {size}"
         yield Problem(Cause.MISSING_REPLICAS, reason, action, frozenset(absent))
     if domains < RECOMMENDED_NODES and not absent:
         yield Problem(Cause.FEW_NODES, f"{size}; it takes three to keep a majority when one fails", action)

@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
+from cacheservice.cli import status
 from cacheservice.cli.main import app
+from cacheservice.client import Client
 from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_until
 from tests.e2e.network import NodesOnHosts, require_privileges
 from tests.e2e.processes import FAILOVER, settled, wait_settled
@@ -59,6 +61,48 @@ def test_a_node_that_waits_to_start_says_for_what(tmp_path: Path) -> None:
     assert done.exit_code == 1
     assert "journaled keys are not served\n  why:   n1 is starting: " in done.stdout
     assert seed in done.stdout
+
+
+def test_a_pod_that_is_pending_after_a_restart_is_named(tmp_path: Path) -> None:
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    flags = ("--data-dir", str(tmp_path / "data"), "--seeds", ",".join(addresses))
+    pods = [
+        NodeProcess(tmp_path, f"cache-{number}", "--ordinal", str(number), *flags, listen=address)
+        for number, address in enumerate(addresses)
+    ]
+    try:
+        wait_settled(pods)
+        for pod in pods:
+            pod.kill()
+        for pod in pods[1:]:
+            pod.restart(wait=False)
+        wait_until(lambda: "warning: cache-0 does not respond" in cli("status", pods[1]).stdout, "it warns")
+        done = cli("status", pods[1])
+    finally:
+        for pod in pods:
+            pod.kill()
+    assert "2 of 3 nodes responded: cache-1, cache-2; not cache-0" in done.stdout
+
+
+def test_a_reply_from_before_the_wait_for_silent_nodes_is_not_shown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask = status._ask
+
+    async def ask_and_then_lose_the_others(client: Client, address: str, relay_to: str = "") -> object:
+        reply = await ask(client, address, relay_to)
+        for node in others:
+            node.pause()
+        wait_until(lambda: "no majority" in survivor.log.read_text(), "the survivor has noticed")
+        return reply
+
+    with settled(ProcessCluster(3, *FAILOVER, folder=tmp_path)) as cluster:
+        survivor, *others = cluster.nodes
+        wait_until(lambda: cli("status", survivor).exit_code == 0, "all is well")
+        monkeypatch.setattr(status, "_ask", ask_and_then_lose_the_others)
+        assert "default keys are not served" in cli("status", survivor).stdout
+        for node in others:
+            node.resume()
 
 
 @pytest.mark.network
