@@ -7,6 +7,7 @@ import signal
 from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -63,6 +64,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
         if seed != first_seeds.setdefault(item.nodeid.partition("[")[0], seed):
             item.add_marker(pytest.mark.slow)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer(settings: Any) -> Generator[None, object, object]:
+    """Repeats the timeout's alarm, because a test may hang again while it unwinds, as in joining a thread."""
+    result = yield
+    if signal.getitimer(signal.ITIMER_REAL)[0]:
+        signal.setitimer(signal.ITIMER_REAL, settings.timeout, 30)
+    return result
 
 
 @pytest.hookimpl(wrapper=True)
