@@ -276,8 +276,12 @@ class Snapshots:
             await self.restorer.intent_log.close(
                 partial(self._folder.save_time, SnapshotTime.of(self._clock))
             )
-        await asyncio.wait((asyncio.wrap_future(self._voting.submit(bool)),), timeout=CANCEL_SECONDS)
+        idle, _ = await asyncio.wait(
+            (asyncio.wrap_future(self._voting.submit(bool)),), timeout=CANCEL_SECONDS
+        )
         self._unlock()
+        self._voting.shutdown(wait=bool(idle))
+        self._voting = ThreadPoolExecutor(1, "votes")  # It starts a thread only if a vote comes late.
 
     def settled(self, handoff: int = 0) -> None:
         """Records that the node has received all entries that it owns, in that `Configuration.handoff`."""

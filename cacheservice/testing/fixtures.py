@@ -9,12 +9,14 @@ every project that merely uses the client.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
 
 from cacheservice.client import Client, SyncClient
+from cacheservice.client.sync.locks import LOCK_THREAD, SyncLock
 from cacheservice.testing.local import LocalCluster
 
 try:
@@ -23,6 +25,16 @@ except ModuleNotFoundError:
     from pytest import fixture as asyncio_fixture  # type: ignore[no-redef]  # noqa: PT013
 
 _TIMEOUT_SECONDS = 30
+
+
+class _TidyClient(SyncClient):
+    """Remembers its locks. One that stays held would keep a thread, and log its loss in a later test."""
+
+    locks: list[SyncLock]
+
+    def lock(self, *arguments: Any, **options: Any) -> SyncLock:
+        self.locks.append(super().lock(*arguments, **options))
+        return self.locks[-1]
 
 
 @pytest.fixture
@@ -40,9 +52,19 @@ def cacheservice_cluster(cacheservice_settings: dict[str, Any]) -> Iterator[Loca
 
 @pytest.fixture
 def sync_cache(cacheservice_cluster: LocalCluster) -> Iterator[SyncClient]:
-    """A SyncClient connected to the test's own empty cache."""
-    with SyncClient(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS) as client:
+    """A SyncClient connected to the test's own empty cache. Its locks and queues end with the test."""
+    with _TidyClient(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS) as client:
+        client.locks = []
+        earlier = set(threading.enumerate())
         yield client
+        for queue in client._unsaved.queues():
+            queue.close()
+        for lock in client.locks:
+            if lock._claim is not None:
+                lock.release()
+    for thread in set(threading.enumerate()) - earlier:
+        if thread.name == LOCK_THREAD:
+            thread.join(1)  # It may be that of another client.
 
 
 @pytest.fixture

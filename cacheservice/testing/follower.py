@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from cacheservice.testing.processes import free_port, wait_until
+from cacheservice.testing.reaper import doomed_group
 
 
 class FollowerProcess:
@@ -21,7 +22,7 @@ class FollowerProcess:
         command = [sys.executable, "-m", "cacheservice", "follow", url, f"--mapping={mapping}", *flags]
         command += [f"--target={target}", f"--http-listen=127.0.0.1:{self.http_port}"]
         with self.log.open("wb") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, process_group=doomed_group())
 
     def __enter__(self) -> Self:
         return self

@@ -16,6 +16,7 @@ import psycopg2
 from psycopg2.extensions import connection
 
 from cacheservice.testing.processes import free_port, wait_until
+from cacheservice.testing.reaper import doomed_group
 
 _USER = "nobody" if os.geteuid() == 0 else None
 """PostgreSQL refuses to run as root."""
@@ -103,7 +104,9 @@ class Postgres:
     def _spawn(self, program: str, *arguments: str) -> subprocess.Popen[bytes]:
         command = [str(self._programs / program), "-D", "data", *arguments]
         with self.log.open("ab") as log:
-            return subprocess.Popen(command, user=_USER, cwd=self._folder, stdout=log, stderr=log)
+            return subprocess.Popen(
+                command, user=_USER, cwd=self._folder, stdout=log, stderr=log, process_group=doomed_group()
+            )
 
     def _is_ready(self) -> bool:
         if self._process.poll() is not None:

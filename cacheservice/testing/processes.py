@@ -23,6 +23,7 @@ from cacheservice.certificates import Certificates, Tls
 from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.server.config import Settings
 from cacheservice.setting_names import ENV_PREFIX, variable_of
+from cacheservice.testing.reaper import doomed_group
 from cacheservice.v1.admin_pb2 import SnapshotRequest, SnapshotResponse, StatsRequest, StatsResponse
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE, DescribeRequest, Topology
@@ -139,6 +140,7 @@ class NodeProcess:
                 stderr=log,
                 env=self._environment,
                 cwd=self._source,
+                process_group=doomed_group(),
             )
 
     @property
@@ -260,7 +262,8 @@ class ProcessCluster:
             cluster["n2"].restart()
 
     The constructor returns when all nodes see each other. Leaving the `with` block kills them; without one,
-    call `stop` or `kill`. All methods block, so async tests should use `asyncio.to_thread`.
+    call `stop` or `kill`. No node outlives this process. All methods block, so async tests should use
+    `asyncio.to_thread`.
 
     Nodes have the production defaults, changed by `flags` of `cacheservice serve` and by `settings`, with
     their names in docs/reference/settings.md. Logs go to `folder`; by default to a temporary one that is

@@ -14,6 +14,8 @@ from cacheservice.client.locks import BaseLock, Claim
 from cacheservice.client.sync.forking import refuse_if_finalizing
 from cacheservice.client.values.arguments import Duration
 
+LOCK_THREAD = "cacheservice lock"
+
 
 class SyncLock(BaseLock):
     """Blocking variant of Lock. A thread of its own renews it, and calls `on_lost`.
@@ -69,7 +71,7 @@ class SyncLock(BaseLock):
                 threading.Thread(
                     target=self._renew,
                     args=(reference, claim, released),
-                    name="cacheservice lock",
+                    name=LOCK_THREAD,
                     daemon=True,
                 ).start()
                 return True

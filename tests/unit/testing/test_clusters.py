@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import socket
+import sys
 import threading
+from pathlib import Path
+from subprocess import PIPE, Popen
 
 import pytest
 
@@ -77,3 +81,32 @@ def test_entries_survive_a_node_that_is_killed_restarted_and_paused() -> None:
         wait_until(lambda: node.stats().entries == len(ENTRIES), "n1 has its entries back")
     assert not cluster.running
     assert not node.log.exists()
+
+
+ABANDONS_A_NODE = """
+import sys, threading
+from cacheservice.testing import ProcessCluster
+
+clusters = []
+starting = threading.Thread(target=lambda: clusters.append(ProcessCluster(1, folder=sys.argv[1])))
+starting.start()
+starting.join()
+clusters[0]["n1"].stats()
+clusters[0]["n1"].pause()
+print(*clusters[0].addresses, flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.slow
+def test_a_paused_node_ends_with_a_test_that_is_killed(tmp_path: Path) -> None:
+    def is_closed() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(address) == errno.ECONNREFUSED
+
+    with Popen((sys.executable, "-c", ABANDONS_A_NODE, tmp_path), stdin=PIPE, stdout=PIPE, text=True) as test:
+        assert test.stdout is not None
+        address = split_address(test.stdout.readline().strip())
+        assert not is_closed()
+        test.kill()
+    wait_until(is_closed, "the node has ended")

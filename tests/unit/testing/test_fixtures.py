@@ -9,8 +9,21 @@ from pathlib import Path
 
 import pytest
 
+ASYNCIO_OPTION = ("-o", "asyncio_default_fixture_loop_scope=function")
 TESTS = """
+import threading
+
 import pytest
+
+@pytest.fixture(autouse=True)
+def no_thread_is_left():
+    yield
+    assert threading.enumerate() == [threading.main_thread()]
+
+def test_that_leaves_a_mess(sync_cache):
+    assert sync_cache.typed(bytes).lock("busy").acquire()
+    sync_cache.write_behind(len).set("a", b"1")
+    sync_cache.subscribe("news")
 
 @pytest.fixture
 def anyio_backend():
@@ -43,11 +56,11 @@ def test_each_test_gets_an_empty_cache(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["cacheservice.testing.fixtures"]')
     (tmp_path / "test_application.py").write_text(TESTS)
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "asyncio", "-p", "anyio"],
+        [sys.executable, "-m", "pytest", "-p", "asyncio", "-p", "anyio", "-W", "error", *ASYNCIO_OPTION],
         cwd=tmp_path,
         env={**os.environ, "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "5 passed" in done.stdout
+    assert "6 passed" in done.stdout
