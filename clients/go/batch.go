@@ -9,6 +9,7 @@ import (
 	"runtime"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -104,7 +105,7 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 		}
 	}
 	call.batch, call.row = b, len(b.keys)
-	b.keys = append(b.keys, call.key)
+	b.keys = append(b.keys, strings.Clone(call.key))
 	if call.operation != nil {
 		b.operations = append(b.operations, call.operation)
 	}

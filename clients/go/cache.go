@@ -1,49 +1,20 @@
 package cacheservice
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"fmt"
+	"strings"
 	"time"
 
 	"cacheservice/internal/envelope"
 	pb "cacheservice/v1"
 )
 
-// A Codec converts values to bytes and back. It must be safe for concurrent use.
-type Codec[T any] interface {
-	// Encode returns bytes that the client may keep.
-	Encode(value T) ([]byte, error)
-	// Decode may keep data.
-	Decode(data []byte) (T, error)
-}
-
-type jsonCodec[T any] struct{}
-
-func (jsonCodec[T]) Encode(value T) ([]byte, error) { return json.Marshal(value) }
-
-func (jsonCodec[T]) Decode(data []byte) (value T, err error) {
-	err = json.Unmarshal(data, &value)
-	return value, err
-}
-
-type plainBytes struct{}
-
-func (plainBytes) Encode(value []byte) ([]byte, error) { return bytes.Clone(value), nil }
-func (plainBytes) Decode(data []byte) ([]byte, error)  { return data, nil }
-
 // Cache is a view of a [Client] whose values have the type T. It is cheap to copy, and safe for concurrent use.
 type Cache[T any] struct {
 	client *Client
 	codec  Codec[T]
 }
-
-// Typed returns a view that stores values as JSON, which the Python and TypeScript clients can read.
-func Typed[T any](client *Client) Cache[T] { return WithCodec(client, jsonCodec[T]{}) }
-
-// WithCodec returns a view that stores values in the codec's format.
-func WithCodec[T any](client *Client, codec Codec[T]) Cache[T] { return Cache[T]{client, codec} }
 
 // Entry is a value with its metadata.
 type Entry[T any] struct {
@@ -53,7 +24,8 @@ type Entry[T any] struct {
 	Stale   bool
 }
 
-// Get returns the key's value, which may be [Stale], or [ErrNotFound].
+// Get returns the key's value, which may be [Stale]. Without one, it returns [ErrCacheMiss], [ErrNotFound] for a cached
+// absence, or [ErrUndecodable].
 func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 	ctx, span := startSpan(ctx, "get")
 	defer span.end(&err)
@@ -72,8 +44,8 @@ func (c Cache[T]) Lookup(ctx context.Context, key string) (entry Entry[T], err e
 	if err != nil {
 		return entry, err
 	}
-	if !hasValue(found.GetOutcome()) {
-		return entry, ErrNotFound
+	if err := missingValue(found.GetOutcome()); err != nil {
+		return entry, err
 	}
 	value, err := c.decode(found.Value)
 	return Entry[T]{value, found.Version, duration(found.TtlSeconds), found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE}, err
@@ -83,7 +55,7 @@ func (c Cache[T]) Lookup(ctx context.Context, key string) (entry Entry[T], err e
 func (c Cache[T]) Set(ctx context.Context, key string, value T, options ...Option) (version uint64, err error) {
 	ctx, span := startSpan(ctx, "set")
 	defer span.end(&err)
-	o, err := parseOptions(options)
+	o, err := parseWriteOptions(options)
 	if err != nil {
 		return 0, err
 	}
@@ -113,13 +85,18 @@ func (c Cache[T]) CompareAndDelete(ctx context.Context, key string, version uint
 func (c Cache[T]) Touch(ctx context.Context, key string, ttl time.Duration) (found bool, err error) {
 	ctx, span := startSpan(ctx, "touch")
 	defer span.end(&err)
+	if err := checkDuration("ttl", ttl); err != nil {
+		return false, err
+	}
+	key = strings.Clone(key)
 	request := &pb.TouchRequest{Key: key, TtlSeconds: seconds(ttl)}
 	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Touch{Touch: request}}
 	result, err := c.client.cluster.run(ctx, &call{key: key, operation: operation, attempt: &request.Attempt})
 	return result.GetTouch().GetOutcome() == pb.TouchOutcome_TOUCH_OUTCOME_TOUCHED, err
 }
 
-// GetMany returns the values of the keys that have one. If some keys fail, it returns the rest with [KeyErrors].
+// GetMany returns the values of the keys that have one. If some keys fail or cannot be decoded, it returns the rest with
+// [KeyErrors].
 func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[string]T, err error) {
 	ctx, span := startSpan(ctx, "get_many")
 	defer span.end(&err)
@@ -131,6 +108,8 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 	return values, c.executeMany(ctx, calls, func(read *call) {
 		if value, err := c.decodeRow(read); err == nil {
 			values[read.key] = value
+		} else if err != ErrCacheMiss && err != ErrNotFound {
+			read.err = err
 		}
 	})
 }
@@ -139,7 +118,7 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 func (c Cache[T]) SetMany(ctx context.Context, values map[string]T, options ...Option) (err error) {
 	ctx, span := startSpan(ctx, "set_many")
 	defer span.end(&err)
-	o, err := parseOptions(options)
+	o, err := parseWriteOptions(options)
 	if err != nil {
 		return err
 	}
@@ -191,7 +170,7 @@ func (c Cache[T]) executeMany(ctx context.Context, calls []*call, collect func(*
 func (c Cache[T]) encode(value T) ([]byte, error) {
 	data, err := c.codec.Encode(value)
 	if err != nil {
-		return nil, invalid("value", "encodable", err)
+		return nil, invalid("value", "one that the codec keeps as it is", err)
 	}
 	if above := c.client.compressAbove; above > 0 {
 		data = envelope.Wrap(data, above)
@@ -215,8 +194,8 @@ func (c Cache[T]) decode(data []byte) (value T, err error) {
 
 func (c Cache[T]) decodeRow(read *call) (value T, err error) {
 	columns := read.batch.response.GetGet()
-	if !hasValue(columns.Outcomes[read.row]) {
-		return value, ErrNotFound
+	if err := missingValue(columns.Outcomes[read.row]); err != nil {
+		return value, err
 	}
 	return c.decode(columns.Values[read.row])
 }

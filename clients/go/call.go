@@ -1,6 +1,7 @@
 package cacheservice
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -34,6 +36,7 @@ type call struct {
 	batch   *batch // Of the last attempt.
 	row     int
 	err     error
+	reason  error // The last one that a node gave for a failed attempt.
 	tried   []*node
 	retry   *retry    // Set once an attempt of a write may have been executed.
 	expires time.Time // When the last attempt without a response expires.
@@ -63,12 +66,13 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
+	silence := c.silence()
 	var heldBack error
-	if slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.renewal }) {
+	if silence == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.renewal }) {
 		heldBack = c.abandoned.wait(ctx)
 	}
 	for _, call := range calls {
-		if call.err = checkText("key", call.key, maxKeyBytes); call.err == nil && call.attempt != nil {
+		if call.err = cmp.Or(checkText("key", call.key, maxKeyBytes), silence); call.err == nil && call.attempt != nil {
 			call.err = heldBack
 		}
 		call.finished = call.err != nil
@@ -123,7 +127,7 @@ func (c *cluster) evaluate(call *call, enqueued time.Time) {
 		call.finished = true
 		return
 	}
-	call.batch = nil
+	call.batch, call.reason = nil, lastReason(call.reason, call.err)
 	c.releaseUnused(b, call.row)
 	if call.attempt != nil && b.isInDoubt(call.row) {
 		call.expires = later(call.expires, b.lostUntil())
@@ -151,7 +155,10 @@ func (c *cluster) giveUp(call *call, interruption error) {
 	}
 	mayExecute := call.attempt != nil && (b != nil || call.retry != nil)
 	if !call.finished {
-		call.err = withLastError(interruption, call.err)
+		if call.err == nil && b != nil && interruption == context.DeadlineExceeded {
+			call.err = kind(codes.DeadlineExceeded, "", b.node.address+" has not responded")
+		}
+		call.err = withLastError(interruption, cmp.Or(call.reason, call.err))
 		if mayExecute && call.once {
 			call.err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, call.err)
 		}
@@ -188,7 +195,10 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 	if parent := traceparent(ctx); parent != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", parent)
 	}
-	var err error
+	if err := c.silence(); err != nil {
+		return err
+	}
+	var err, reason error
 	for tried := []*node(nil); c.interrupted(ctx) == nil; sleep(ctx, backoff(len(tried))) {
 		n := c.pick(key, tried)
 		attempt, cancel := context.WithTimeout(n.outgoing(ctx), wait+c.attemptTimeout(time.Since(began), time.Until(deadline)))
@@ -204,8 +214,17 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 		if err, tried = fromStatus(status.Convert(failure)), append(tried, n); !isTransient(err) || c.isDown() {
 			return err
 		}
+		reason = lastReason(reason, err)
 	}
-	return withLastError(c.interrupted(ctx), err)
+	return withLastError(c.interrupted(ctx), cmp.Or(reason, err))
+}
+
+// lastReason returns the later error if a node gave it as its reason. A timeout says less than what came before it.
+func lastReason(earlier, later error) error {
+	if e, ok := later.(*Error); ok && e.Reason != "" && e.Code != codes.DeadlineExceeded {
+		return later
+	}
+	return earlier
 }
 
 func withLastError(interruption, last error) error {

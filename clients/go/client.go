@@ -19,6 +19,7 @@ import (
 	"math"
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -66,14 +67,13 @@ func New(config Config) (*Client, error) {
 	switch {
 	case len(config.Addresses) == 0 || slices.ContainsFunc(config.Addresses, isBadAddress):
 		return nil, invalid("Addresses", "one or more strings with one HOST:PORT each", config.Addresses)
-	case config.Timeout < 0:
-		return nil, invalid("Timeout", "at least 0", config.Timeout)
-	case config.LoadTimeout < 0:
-		return nil, invalid("LoadTimeout", "at least 0", config.LoadTimeout)
 	case config.CompressAbove < 0:
 		return nil, invalid("CompressAbove", "at least 0", config.CompressAbove)
 	case config.Token != nil && config.TLS == nil:
 		return nil, invalid("TLS", "set if there is a Token", "nil")
+	}
+	if err := cmp.Or(checkDuration("Timeout", config.Timeout), checkDuration("LoadTimeout", config.LoadTimeout)); err != nil {
+		return nil, err
 	}
 	life, disconnect := context.WithCancel(context.Background())
 	nodes := &cluster{
@@ -120,6 +120,7 @@ func dialOptions(config Config) []grpc.DialOption {
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1 << 30)),
 		grpc.WithDisableServiceConfig(),
+		grpc.WithNoProxy(), // HTTPS_PROXY is meant for the internet.
 		// Dynamic windows would cost a PING for each batch.
 		grpc.WithStaticStreamWindowSize(8 << 20),
 		grpc.WithStaticConnWindowSize(32 << 20),
@@ -139,8 +140,8 @@ func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string
 	return map[string]string{"authorization": "Bearer " + token}, err
 }
 
-// Close cancels running loaders, releases their leases, and disconnects. Calls in flight and later ones fail with
-// [ErrClosed]. Locks that are still held are lost, and their entries expire. The error is always nil.
+// Close cancels the contexts of running loaders, releases their leases, and disconnects. Calls in flight and later ones
+// fail with [ErrClosed]. Locks that are still held are lost, and their entries expire. The error is always nil.
 func (c *Client) Close() error {
 	c.close()
 	return nil
@@ -156,7 +157,10 @@ func (c *Client) Conn() grpc.ClientConnInterface { return c.cluster }
 func (c *Client) Increment(ctx context.Context, key string, delta int64, ttl time.Duration) (sum int64, err error) {
 	ctx, span := startSpan(ctx, "incr")
 	defer span.end(&err)
-	request := &pb.IncrementRequest{Key: key, Delta: delta, TtlSeconds: seconds(ttl)}
+	if err := checkDuration("ttl", ttl); err != nil {
+		return 0, err
+	}
+	request := &pb.IncrementRequest{Key: strings.Clone(key), Delta: delta, TtlSeconds: seconds(ttl)}
 	call := call{key: key, attempt: &request.Attempt, once: true}
 	call.operation = &pb.KeyOperation{Operation: &pb.KeyOperation_Increment{Increment: request}}
 	result, err := c.cluster.run(ctx, &call)
@@ -185,8 +189,11 @@ func (c *Client) RateLimit(ctx context.Context, key string, limit Limit, cost in
 	if max(uint64(limit.Rate), uint64(limit.Burst), uint64(cost)) > math.MaxUint32 {
 		return Decision{}, invalid("Rate, Burst and cost", "0 to 4294967295", []int{limit.Rate, limit.Burst, cost})
 	}
+	if err := checkDuration("Period", limit.Period); err != nil {
+		return Decision{}, err
+	}
 	request := &pb.RateLimitRequest{
-		Key: key, Limit: uint32(limit.Rate), PeriodSeconds: seconds(limit.Period),
+		Key: strings.Clone(key), Limit: uint32(limit.Rate), PeriodSeconds: seconds(limit.Period),
 		Burst: new(uint32(cmp.Or(limit.Burst, limit.Rate))), Cost: new(uint32(cost)),
 	}
 	call := call{key: key, attempt: &request.Attempt, once: true}
@@ -203,6 +210,7 @@ func (c *Client) InvalidateTag(ctx context.Context, tag string, options ...Inval
 	if err := checkText("tag", tag, maxTagBytes); err != nil {
 		return 0, err
 	}
+	tag = strings.Clone(tag)
 	p, err := pattern{tag: tag}.with(options)
 	if err != nil {
 		return 0, err
@@ -221,6 +229,7 @@ func (c *Client) InvalidatePrefix(ctx context.Context, prefix string, options ..
 	if err := checkText("prefix", prefix, maxKeyBytes); err != nil {
 		return 0, err
 	}
+	prefix = strings.Clone(prefix)
 	p, err := pattern{prefix: prefix}.with(options)
 	if err != nil {
 		return 0, err

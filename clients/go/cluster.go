@@ -3,6 +3,8 @@ package cacheservice
 import (
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"log/slog"
 	"net/url"
 	"slices"
@@ -11,6 +13,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
@@ -59,6 +62,7 @@ type node struct {
 	clusterID atomic.Value // A string. Unset unless this is a member: a load balancer may lead to another cluster.
 	avoided   atomic.Bool  // A call has failed, and no probe has succeeded since.
 	down      atomic.Bool  // The last probe has failed too.
+	silent    atomic.Bool  // It has failed by a timeout, so a call would have to wait for one too.
 	queues    [batchKinds]queue
 }
 
@@ -94,6 +98,19 @@ func (c *cluster) pick(key string, tried []*node) *node {
 // isDown reports whether all nodes have failed their probes.
 func (c *cluster) isDown() bool {
 	return !slices.ContainsFunc(c.view.Load().nodes, func(n *node) bool { return !n.down.Load() })
+}
+
+// silence returns an error if all nodes are down, and a call would wait for one of them. The probes end that state.
+func (c *cluster) silence() error {
+	if !c.isDown() || c.life.Err() != nil {
+		return nil
+	}
+	for _, n := range c.view.Load().nodes {
+		if n.silent.Load() {
+			return kind(codes.Unavailable, "", fmt.Sprintf("all nodes are down: %s did not respond within %v", n.address, c.timeout))
+		}
+	}
+	return nil
 }
 
 func (c *cluster) refreshFrom(n *node) {
@@ -257,6 +274,7 @@ func (n *node) avoid() {
 		for {
 			topology, err := n.describe()
 			down := isTransient(err)
+			n.silent.Store(errors.Is(err, context.DeadlineExceeded))
 			if wasDown := n.down.Swap(down); down && !wasDown && n.life.Err() == nil {
 				n.cluster.log.Warn("cacheservice: node is unreachable", "address", n.address, "error", err)
 			}

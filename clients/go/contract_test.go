@@ -81,10 +81,16 @@ func (f fixture) eventually(holds func() bool) {
 	}
 }
 
-func (f fixture) isMissing() bool { return errorOf(f.cache.Get(f.ctx, f.key)) == ErrNotFound }
+func (f fixture) isMissing() bool { return errorOf(f.cache.Get(f.ctx, f.key)) == ErrCacheMiss }
 
 func returning(value string, err error) Loader[string] {
 	return func(context.Context) (string, error) { return value, err }
+}
+
+// never is the loader of a caller that must get another's value.
+func (f fixture) never(context.Context) (string, error) {
+	f.Error("a loader was called")
+	return "", os.ErrInvalid
 }
 
 func TestValues(t *testing.T) {
@@ -98,7 +104,7 @@ func TestValues(t *testing.T) {
 		f.equal(must(f.cache.Lookup(f.ctx, f.key)).TTL.Round(time.Hour), time.Hour)
 		must(f.cache.Delete(f.ctx, f.key))
 		f.equal(must(f.cache.Delete(f.ctx, f.key)), false)
-		must(f.cache.Set(f.ctx, f.key, "brief", TTL(time.Nanosecond)))
+		must(f.cache.Set(f.ctx, f.key, "brief", TTL(time.Millisecond)))
 		f.eventually(f.isMissing)
 	})
 }
@@ -120,6 +126,16 @@ func TestInvalidArguments(t *testing.T) {
 		for _, err := range []error{
 			errorOf(f.cache.Get(f.ctx, "")),
 			errorOf(f.cache.Set(f.ctx, f.key, "", TTL(-1))),
+			errorOf(f.cache.Set(f.ctx, f.key, "", TTL(3600))),
+			errorOf(f.cache.Set(f.ctx, f.key, "", Stale(60_000))),
+			errorOf(f.cache.Set(f.ctx, f.key, "", AbsentTTL(time.Hour))),
+			errorOf(f.cache.Set(f.ctx, f.key, "", InBackground())),
+			errorOf(f.cache.Set(f.ctx, f.key, "", nil)),
+			errorOf(f.cache.GetOrLoad(f.ctx, f.key, nil)),
+			errorOf(f.cache.Touch(f.ctx, f.key, 3600)),
+			errorOf(f.client.Increment(f.ctx, f.key, 1, 3600)),
+			errorOf(f.client.RateLimit(f.ctx, f.key, Limit{Rate: 1, Period: 60}, 1)),
+			errorOf(New(Config{Addresses: []string{"a:1"}, Timeout: 5})),
 			errorOf(f.cache.Set(f.ctx, f.key, "", Tags("\xff"))),
 			errorOf(f.cache.Set(f.ctx, f.key, "", IfVersion(0))),
 			errorOf(f.cache.Set(f.ctx, f.key, "", IfAbsent(), IfPresent())),
@@ -188,7 +204,7 @@ func TestInvalidation(t *testing.T) {
 		must(f.client.InvalidateTag(f.ctx, f.key))
 		f.equal(must(f.cache.GetMany(f.ctx, f.key, f.key+"2")), map[string]string{f.key + "2": "plain"})
 		must(f.client.InvalidatePrefix(f.ctx, f.key))
-		f.is(errorOf(f.cache.Get(f.ctx, f.key+"2")), ErrNotFound)
+		f.is(errorOf(f.cache.Get(f.ctx, f.key+"2")), ErrCacheMiss)
 	})
 }
 
@@ -245,7 +261,7 @@ func TestAbsenceIsCached(t *testing.T) {
 	contract(t, func(f fixture) {
 		f.is(errorOf(f.cache.GetOrLoad(f.ctx, f.key, returning("", ErrNotFound), AbsentTTL(time.Hour))), ErrNotFound)
 		f.is(errorOf(f.other.GetOrLoad(f.ctx, f.key, returning("new", nil))), ErrNotFound)
-		f.equal(f.isMissing(), true)
+		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrNotFound)
 		must(f.cache.Set(f.ctx, f.key, "created", IfAbsent()))
 	})
 }
@@ -254,7 +270,7 @@ func TestStaleValues(t *testing.T) {
 	contract(t, func(f fixture) {
 		must(f.cache.Set(f.ctx, f.key, "old", TTL(time.Millisecond), Stale(time.Hour)))
 		f.eventually(func() bool { return must(f.cache.Lookup(f.ctx, f.key)).Stale })
-		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("new", nil))), "old")
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("new", nil), InBackground())), "old")
 		f.eventually(func() bool { return must(f.cache.GetOrLoad(f.ctx, f.key, returning("new", nil))) == "new" })
 
 		must(f.cache.Set(f.ctx, f.key, "fallback", TTL(time.Millisecond), StaleIfError(time.Hour)))
@@ -268,7 +284,7 @@ func TestFailedLoads(t *testing.T) {
 		f.is(errorOf(f.cache.GetOrLoad(f.ctx, f.key+"1", returning("", os.ErrClosed))), os.ErrClosed)
 		_, err := f.cache.GetOrLoad(f.ctx, f.key+"2", func(context.Context) (string, error) { panic("oops") })
 		f.equal(err.Error(), "cacheservice: the loader panicked: oops")
-		_, err = f.cache.GetOrLoad(f.ctx, f.key, func(ctx context.Context) (string, error) { return f.cache.GetOrLoad(ctx, f.key, nil) })
+		_, err = f.cache.GetOrLoad(f.ctx, f.key, func(ctx context.Context) (string, error) { return f.cache.GetOrLoad(ctx, f.key, f.never) })
 		f.equal(err.(*Error).Reason, "RECURSIVE_LOAD")
 	})
 }
@@ -289,9 +305,19 @@ func TestValueThatIsInvalidatedWhileLoadingIsNotStored(t *testing.T) {
 func TestUndecodableValueIsReplaced(t *testing.T) {
 	contract(t, func(f fixture) {
 		must(f.client.Set(f.ctx, f.key, []byte("not JSON")))
-		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrNotFound)
+		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrUndecodable)
+		f.equal(errors.Is(errorOf(f.cache.Get(f.ctx, f.key)), ErrNotFound), false)
+		f.is(errorOf(f.cache.GetMany(f.ctx, f.key)), ErrUndecodable)
 		must(f.cache.GetOrLoad(f.ctx, f.key, returning("new", nil)))
 		f.equal(must(f.other.Get(f.ctx, f.key)), "new")
+	})
+}
+
+func TestMissInALoaderIsNoAbsence(t *testing.T) {
+	contract(t, func(f fixture) {
+		_, err := f.cache.GetOrLoad(f.ctx, f.key, func(ctx context.Context) (string, error) { return f.cache.Get(ctx, f.key+"2") })
+		f.equal(errors.Is(err, ErrNotFound), false)
+		f.equal(f.isMissing(), true)
 	})
 }
 

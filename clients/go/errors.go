@@ -14,10 +14,12 @@ import (
 
 // Expected outcomes. Test for them with [errors.Is].
 var (
-	// ErrNotFound means that the key has no value. A [Loader] returns it if the origin has none.
-	ErrNotFound = errors.New("cacheservice: not found")
-	// ErrUndecodable means that the codec cannot read the value. It counts as a miss, so it matches ErrNotFound.
-	ErrUndecodable = fmt.Errorf("%w: undecodable value", ErrNotFound)
+	// ErrCacheMiss means that the cache has no entry. The origin may have a value.
+	ErrCacheMiss = errors.New("cacheservice: cache miss")
+	// ErrNotFound means that the origin has no value. A [Loader] returns it, and the cache remembers it for [AbsentTTL].
+	ErrNotFound = errors.New("cacheservice: the origin has no value")
+	// ErrUndecodable means that the cache has a value which the codec cannot read.
+	ErrUndecodable = errors.New("cacheservice: undecodable value")
 	// ErrConflict means that the condition of a write does not hold.
 	ErrConflict = errors.New("cacheservice: condition does not hold")
 	// ErrLockBusy means that another caller holds the lock.
@@ -50,6 +52,7 @@ var (
 	errNotReady       = kind(codes.Unavailable, "NOT_READY", "the node is about to stop")
 	errNoOwner        = kind(codes.Unavailable, "NO_OWNER_REACHABLE", "no owner is reachable")
 	errTooFewMembers  = kind(codes.Unavailable, "TOO_FEW_MEMBERS", "too few members")
+	errThrottled      = kind(codes.Aborted, "LOAD_FAILED", "loads are throttled, and no node has granted this one")
 	errOtherCluster   = kind(codes.FailedPrecondition, "CLUSTER_ID_MISMATCH", "node of another cluster")
 )
 
@@ -89,7 +92,7 @@ func kind(code codes.Code, reason, message string) error {
 }
 
 func invalid(field, bound string, got any) error {
-	message := fmt.Sprintf("%s must be %s, got %.200q", field, bound, fmt.Sprint(got))
+	message := fmt.Sprintf("%s must be %s, got %.300q", field, bound, fmt.Sprint(got))
 	return &Error{codes.InvalidArgument, "INVALID_ARGUMENT", message, map[string]string{"field": field, "bound": bound}}
 }
 

@@ -27,6 +27,7 @@ type network struct {
 	*cachetest.Server
 	slowRequests, lostResponses atomic.Int32 // How many of the next ones.
 	batches                     atomic.Int32
+	frozen                      atomic.Pointer[chan struct{}] // Holds all calls until it is closed.
 	last                        atomic.Pointer[pb.ExchangeRequest]
 }
 
@@ -43,7 +44,27 @@ func (s faultyStream) SendMsg(message any) error {
 	return s.ClientStream.SendMsg(message)
 }
 
+func (n *network) freeze() (thaw func()) {
+	thawed := make(chan struct{})
+	n.frozen.Store(&thawed)
+	return func() { close(thawed) }
+}
+
+func (n *network) untilThawed(ctx context.Context) error {
+	if thawed := n.frozen.Load(); thawed != nil {
+		select {
+		case <-*thawed:
+		case <-ctx.Done():
+			return status.FromContextError(ctx.Err()).Err()
+		}
+	}
+	return nil
+}
+
 func (s faultyStream) RecvMsg(message any) error {
+	if err := s.untilThawed(s.Context()); err != nil {
+		return err
+	}
 	if err := s.ClientStream.RecvMsg(message); s.lostResponses.Add(-1) < 0 {
 		return err
 	}
@@ -60,6 +81,13 @@ func simulate(t *testing.T, test func(fixture, *network)) {
 		) (grpc.ClientStream, error) {
 			stream, err := open(ctx, desc, conn, method, options...)
 			return faultyStream{stream, n}, err
+		}), grpc.WithUnaryInterceptor(func(
+			ctx context.Context, method string, request, response any, conn *grpc.ClientConn, call grpc.UnaryInvoker, options ...grpc.CallOption,
+		) error {
+			if err := n.untilThawed(ctx); err != nil {
+				return err
+			}
+			return call(ctx, method, request, response, conn, options...)
 		}))
 		test(newFixture(t, config), n)
 		time.Sleep(time.Second) // Lets slow requests arrive.
@@ -159,24 +187,24 @@ func TestWriteAfterALongSilence(t *testing.T) {
 	})
 }
 
-func TestLoadOutlastsItsLeaseAndItsCaller(t *testing.T) {
+func TestLoadInTheBackgroundOutlastsItsLeaseAndItsCaller(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
-		f.is(errorOf(f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(35*time.Second, "first", nil))), context.Canceled)
+		f.is(errorOf(f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(35*time.Second, "first", nil), InBackground())), context.Canceled)
 		f.equal(must(f.other.GetOrLoad(f.ctx, f.key, returning("second", nil))), "first")
 	})
 }
 
 func TestOtherProcessesLearnOfAFailedLoad(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second/2, "", os.ErrClosed))
-		f.is(errorOf(f.other.GetOrLoad(f.ctx, f.key, nil)), ErrLoadFailed)
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second/2, "", os.ErrClosed), InBackground())
+		f.is(errorOf(f.other.GetOrLoad(f.ctx, f.key, f.never)), ErrLoadFailed)
 	})
 }
 
 func TestLeaseOfACancelledReadIsReleased(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.slowRequests.Store(1)
-		f.is(errorOf(f.cache.GetOrLoad(f.cancelledSoon(), f.key, nil)), context.Canceled)
+		f.is(errorOf(f.cache.GetOrLoad(f.cancelledSoon(), f.key, f.never)), context.Canceled)
 		time.Sleep(time.Second)
 		f.equal(must(f.other.GetOrLoad(f.cancelledSoon(), f.key, returning("a", nil))), "a")
 	})
@@ -184,10 +212,10 @@ func TestLeaseOfACancelledReadIsReleased(t *testing.T) {
 
 func TestCallerDoesNotGetALoadThatAnotherProcessHasInvalidated(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "old", nil))
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "old", nil), InBackground())
 		must(f.other.Delete(f.ctx, f.key))
-		f.other.GetOrLoad(f.cancelledSoon(), f.key, after(2*time.Second, "new", nil))
-		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, nil)), "new")
+		f.other.GetOrLoad(f.cancelledSoon(), f.key, after(2*time.Second, "new", nil), InBackground())
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, f.never)), "new")
 	})
 }
 
@@ -195,10 +223,10 @@ func TestOutage(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.SetDown(true)
 		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrUnavailable)
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "shared", nil))
-		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, nil)), "shared")
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "shared", nil), InBackground())
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, f.never)), "shared")
 
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "old", nil))
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "old", nil), InBackground())
 		f.is(errorOf(f.cache.Delete(f.ctx, f.key)), ErrUnavailable)
 		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("new", nil))), "new")
 
@@ -213,12 +241,12 @@ func TestLoadFromAnOutageIsNotSharedAfterIt(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.SetDown(true)
 		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrUnavailable)
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(5*time.Second, "old", nil))
+		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(5*time.Second, "old", nil), InBackground())
 		n.SetDown(false)
 		time.Sleep(3 * time.Second)
 		must(f.other.Delete(f.ctx, f.key))
-		f.other.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "new", nil))
-		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, nil)), "new")
+		f.other.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "new", nil), InBackground())
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, f.never)), "new")
 	})
 }
 
@@ -227,7 +255,7 @@ func TestLoadsOfManyKeysAreAwaitedInBatches(t *testing.T) {
 		var callers sync.WaitGroup
 		for i := range 70 {
 			key := strconv.Itoa(i)
-			f.cache.GetOrLoad(f.cancelledSoon(), key, after(time.Hour, "", nil))
+			f.cache.GetOrLoad(f.cancelledSoon(), key, after(time.Hour, "", nil), InBackground())
 			callers.Go(func() { f.equal(must(f.other.GetOrLoad(f.ctx, key, returning("a", nil))), "a") })
 		}
 		time.Sleep(time.Second / 2)
@@ -252,7 +280,7 @@ func TestRefreshesAreBounded(t *testing.T) {
 			return after(time.Hour, "", nil)(ctx)
 		}
 		for key := range values {
-			callers.Go(func() { f.equal(must(f.cache.GetOrLoad(f.ctx, key, hang)), "stale") })
+			callers.Go(func() { f.equal(must(f.cache.GetOrLoad(f.ctx, key, hang, InBackground())), "stale") })
 		}
 		callers.Wait()
 		synctest.Wait()

@@ -6,13 +6,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"runtime/debug"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc/codes"
 
 	pb "cacheservice/v1"
@@ -20,17 +19,19 @@ import (
 
 const (
 	leaseWait       = time.Second // For which a node holds one request for a value that another process is loading.
-	maxLeaseWaits   = 64          // Such requests at a time. Further keys are polled in batches.
-	maxRefreshes    = 1_000       // In the background. Further stale values are returned without a refresh.
 	maxFailureBytes = 1_024
 
-	firstRenewal = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
+	firstRenewal  = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
+	maxRetryPause = 250 * time.Millisecond // The nodes' pause after one failed load. A new caller waits it out.
+	minPatience   = 20 * time.Millisecond  // Or else requests that are almost late would all go to the origin.
+	maxNestedWait = 10 * time.Second       // Of a loader for another load, which may be waiting for it in turn.
 )
 
 // A Loader reads a value from its origin, such as a database. It returns [ErrNotFound] if there is none.
 //
-// Other callers may be waiting for it, so it runs in its own goroutine, and goes on if its caller gives up. Its context
-// has the caller's values, and ends after Config.LoadTimeout or when the client is closed. A panic becomes an error.
+// It runs in the goroutine that has called [Cache.GetOrLoad], so it may use the request's memory and transaction. Its
+// context ends with the caller's, after Config.LoadTimeout, or when the client is closed. It should then return, and
+// its result is discarded. A panic becomes an error.
 type Loader[T any] func(ctx context.Context) (T, error)
 
 // RecentlyChanged tells a [Loader], from its context, whether its key may have been deleted or invalidated within the
@@ -41,31 +42,32 @@ type recentlyChanged struct{}
 
 // GetOrLoad returns the key's value, and loads and stores it if it is missing or undecodable. One caller in all
 // processes loads, under a lease that it renews, and the others wait (Nishtala et al., "Scaling Memcache at Facebook",
-// NSDI 2013). A value that is [Stale] or about to expire is returned at once, and refreshed in the background. If the
-// key is written or invalidated during a load, the loaded value is returned but not stored.
+// NSDI 2013). If its context ends, one of them loads instead. If the key is written or invalidated during a load, the
+// loaded value is returned but not stored.
 //
-// If the cluster is unavailable or overloaded, each process loads for itself, and stores nothing.
+// One caller refreshes a value that is [Stale] or about to expire, and the others get the cached one. So does that
+// caller if its loader fails or its deadline passes. No loader outlives its call, except with [InBackground].
+//
+// If the cluster fails, or does not respond within half of the caller's time, each process loads for itself, and stores
+// nothing.
 //
 // Callers in the loading process get the loader's error, and others [ErrLoadFailed], unless [StaleIfError] applies.
 func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], options ...Option) (value T, err error) {
 	ctx, span := startSpan(ctx, "get_or_load")
 	defer span.end(&err)
+	flights := c.client.cluster.loads
 	o, err := parseOptions(options)
-	switch {
+	switch err := cmp.Or(err, checkText("key", key, maxKeyBytes)); {
 	case err != nil:
 		return value, err
+	case loader == nil:
+		return value, invalid("loader", "a function", "nil")
 	case len(o.conditions) > 0:
 		return value, invalid("conditions", "0 in GetOrLoad", len(o.conditions))
-	case ctx.Value(loading{c.client.cluster.loads, key}) != nil:
+	case ctx.Value(loading{flights, key}) != nil:
 		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
 	}
-	job := load{c.client.cluster.loads, key, o, func(ctx context.Context) ([]byte, error) {
-		value, err := loader(ctx)
-		if err != nil {
-			return nil, err
-		}
-		return c.encode(value)
-	}}
+	job := load{flights, strings.Clone(key), o, c.client.cluster.patience(ctx), c.encoding(loader)}
 	for range 2 {
 		data, err := job.get(ctx)
 		if err != nil {
@@ -77,11 +79,29 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 		c.removeUndecodable(ctx, key)
 	}
 	// Its writer is still active, for instance the previous version of this service.
-	data, err := job.callLoader(context.WithValue(ctx, loading{job.loads, key}, true))
-	if err != nil {
-		return value, err
+	result := job.alone(ctx)
+	if result.err != nil {
+		return value, result.err
 	}
-	return c.decode(data)
+	return c.decode(result.data)
+}
+
+// encoding returns a loader of bytes that the codec can read back.
+func (c Cache[T]) encoding(loader Loader[T]) Loader[[]byte] {
+	return func(ctx context.Context) ([]byte, error) {
+		value, err := loader(ctx)
+		if err != nil {
+			return nil, err
+		}
+		data, err := c.encode(value)
+		if err != nil {
+			return nil, err
+		}
+		if _, err := c.decode(bytes.Clone(data)); err != nil {
+			return nil, invalid("value", "one that the codec can read back", err)
+		}
+		return data, nil
+	}
 }
 
 func (c Cache[T]) removeUndecodable(ctx context.Context, key string) {
@@ -91,297 +111,356 @@ func (c Cache[T]) removeUndecodable(ctx context.Context, key string) {
 	}
 }
 
-// loads has a client's flights. Unlike in x/sync/singleflight, a new lease replaces a flight, whose lease is then void.
-type loads struct {
-	cluster   *cluster
-	timeout   time.Duration
-	life      context.Context
-	cancel    context.CancelFunc
-	waits     chan struct{} // A semaphore of maxLeaseWaits.
-	refreshes chan struct{} // A semaphore of maxRefreshes.
-	running   sync.WaitGroup
-	mutex     sync.Mutex
-	flights   map[string]*flight
+// patience returns how long a caller of GetOrLoad waits for a response. The rest of its time is for its loader.
+func (c *cluster) patience(ctx context.Context) time.Duration {
+	if deadline, ok := ctx.Deadline(); ok {
+		return min(c.timeout, max(minPatience, time.Until(deadline)/2))
+	}
+	return c.timeout
 }
 
-// flight is a load, or the wait for that of another process, which all callers of a key share.
-type flight struct {
-	done      chan struct{}
-	successor *flight // Has replaced this one.
-	outcome
-}
-
-type outcome struct {
-	data     []byte
-	err      error
-	cutoff   time.Time // Unless zero, a call that began later may follow a write that the outcome lacks.
-	uncached bool      // Loaded during an outage. Callers that cannot reach the cache either ignore the cutoff.
-}
-
-// loading marks the context of a key's loader.
+// loading marks the context of a key's loader. With an empty key, it marks that of any loader.
 type loading struct {
 	loads *loads
 	key   string
 }
 
-func newLoads(c *cluster, timeout time.Duration) *loads {
-	l := &loads{cluster: c, timeout: timeout, waits: make(chan struct{}, maxLeaseWaits), flights: map[string]*flight{}}
-	l.refreshes = make(chan struct{}, maxRefreshes)
-	l.life, l.cancel = context.WithCancel(c.life)
-	return l
-}
-
-// forget keeps later callers from joining the flight of a key that this client has written, or tried to.
-func (l *loads) forget(key string) {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	delete(l.flights, key)
-}
-
-func (l *loads) forgetPrefix(prefix string) {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	maps.DeleteFunc(l.flights, func(key string, _ *flight) bool { return strings.HasPrefix(key, prefix) })
-}
-
-func (l *loads) close() {
-	l.mutex.Lock()
-	l.cancel()
-	l.mutex.Unlock()
-	l.running.Wait()
-}
-
 // load is one call of GetOrLoad, on encoded values.
 type load struct {
 	*loads
-	key     string
-	options *options
-	loader  Loader[[]byte]
+	key      string
+	options  *options
+	patience time.Duration
+	loader   Loader[[]byte]
+}
+
+// reading is the response to a read that asks for the lease.
+type reading struct {
+	outcome pb.GetOutcome
+	data    []byte
+	lease   *pb.LeaseAt
+	failure *pb.LoadFailure
 }
 
 func (l load) get(ctx context.Context) ([]byte, error) {
-	if err := checkText("key", l.key, maxKeyBytes); err != nil {
-		return nil, err
+	began, waiting := time.Now(), ctx
+	if ctx.Value(loading{loads: l.loads}) != nil {
+		var cancel context.CancelFunc
+		waiting, cancel = context.WithTimeout(ctx, maxNestedWait)
+		defer cancel()
 	}
-	for began := time.Now(); ; {
-		read, err := call{key: l.key, kind: leasedGetColumns}, ErrUnavailable
-		if !l.cluster.isDown() {
-			err = l.cluster.execute(ctx, &read)
-		}
-		var f *flight
+	for round := 0; ; round++ {
+		found, err := l.read(ctx)
+		pause := time.Duration(found.failure.GetRetryAfterMs()+1) * time.Millisecond
+		var result outcome
 		switch {
-		case err == nil:
-			columns := read.batch.response.GetGet()
-			lease := atRow(columns.Leases, read.row)
-			if found := columns.Outcomes[read.row]; found != pb.GetOutcome_GET_OUTCOME_MISS {
-				if lease != nil {
-					l.refresh(ctx, lease)
-				}
-				result := outcomeOf(found, columns.Values[read.row], began)
-				return result.data, result.err
-			}
-			if lease != nil {
-				f = l.fly(ctx, true, func(ctx context.Context) outcome { return l.underLease(ctx, lease) })
-			} else {
-				f = l.fly(ctx, false, l.waitForOthers)
-			}
-		case ctx.Err() != nil:
-			return nil, ctx.Err()
-		case isOutage(err):
-			f = l.fly(ctx, false, l.withoutCache)
-		default:
+		case err != nil && (ctx.Err() != nil || !isOutage(err)):
 			return nil, err
+		case err != nil:
+			result = l.share(ctx, waiting, false, l.withoutCache)
+		case found.outcome != pb.GetOutcome_GET_OUTCOME_MISS:
+			result = l.refresh(ctx, found.lease, outcomeOf(found.outcome, found.data, began))
+			return result.data, result.err
+		case found.lease != nil:
+			result = l.share(ctx, waiting, true, l.under(found.lease))
+		case round == 0 && found.failure != nil && !found.failure.MayWait && pause <= maxRetryPause+time.Millisecond:
+			sleep(ctx, pause)
+			continue
+		default:
+			result = l.share(ctx, waiting, false, l.waitForOthers)
 		}
-		if !await(ctx, f.done) {
-			return nil, ctx.Err()
-		}
-		// If the flight was waiting for this process's own loader, that has the original error.
-		if f.successor != nil && errors.Is(f.err, ErrLoadFailed) {
-			if f = f.successor; !await(ctx, f.done) {
-				return nil, ctx.Err()
-			}
-		}
-		if f.cutoff.IsZero() || !began.After(f.cutoff) || f.uncached && err != nil {
-			return bytes.Clone(f.data), f.err
+		switch {
+		case result.isOwn:
+			return bytes.Clone(result.data), result.err
+		case result.isAbandoned && l.interrupted(ctx) != nil:
+			return nil, l.interrupted(ctx)
+		case result.isAbandoned && waiting.Err() != nil:
+			result = l.alone(ctx)
+			return result.data, result.err
+		case !result.isAbandoned && (result.cutoff.IsZero() || !began.After(result.cutoff) || result.uncached && err != nil):
+			return bytes.Clone(result.data), result.err
 		}
 	}
 }
 
-// refresh loads in the background. No caller waits for it, so a slow origin would otherwise get ever more loads.
-func (l load) refresh(ctx context.Context, lease *pb.LeaseAt) {
-	select {
-	case l.refreshes <- struct{}{}:
-		l.fly(ctx, true, func(ctx context.Context) outcome {
-			defer func() { <-l.refreshes }()
-			return l.underLease(ctx, lease)
-		})
+func (l load) read(ctx context.Context) (reading, error) {
+	if l.cluster.isDown() && ctx.Err() == nil {
+		return reading{}, ErrUnavailable
+	}
+	ctx, cancel := context.WithTimeout(ctx, l.patience)
+	defer cancel()
+	read := call{key: l.key, kind: leasedGetColumns}
+	if err := l.cluster.execute(ctx, &read); err != nil {
+		return reading{}, err
+	}
+	columns := read.batch.response.GetGet()
+	failure := atRow(columns.LoadFailures, read.row).GetFailure()
+	l.noteThrottling(failure)
+	return reading{columns.Outcomes[read.row], columns.Values[read.row], atRow(columns.Leases, read.row), failure}, nil
+}
+
+// work leads a flight, and returns the outcome for its own caller. It waits for other loads only until waiting ends.
+type work func(ctx, waiting context.Context, f *flight) outcome
+
+// share returns the outcome of the key's flight. This caller leads a new one if there is none, or if replace is true.
+func (l load) share(ctx, waiting context.Context, replace bool, lead work) outcome {
+	f, isNew := l.board(l.key, replace)
+	var result outcome
+	if isNew && !l.options.inBackground {
+		result = lead(ctx, waiting, f)
+	} else {
+		if isNew {
+			ctx := context.WithoutCancel(ctx)
+			go lead(ctx, ctx, f)
+		}
+		if !await(waiting, f.done) {
+			return outcome{isAbandoned: true}
+		}
+		result = f.outcome
+		result.isOwn = isNew && !result.isAbandoned
+	}
+	// If the flight was waiting for this process's own loader, that has the original error.
+	if errors.Is(result.err, ErrLoadFailed) && f.successor != nil && await(waiting, f.successor.done) {
+		return f.successor.outcome
+	}
+	return result
+}
+
+// refresh returns a new value if this caller has the lease and can load one, and otherwise the cached one.
+func (l load) refresh(ctx context.Context, lease *pb.LeaseAt, cached outcome) outcome {
+	switch {
+	case lease == nil:
+	case !l.options.inBackground:
+		result := l.share(ctx, ctx, true, l.under(lease))
+		if ctx.Err() == context.Canceled {
+			return outcome{err: ctx.Err()}
+		}
+		if result.isOwn && (result.err == nil || errors.Is(result.err, ErrNotFound)) {
+			return outcome{data: bytes.Clone(result.data), err: result.err}
+		}
+	case l.refreshes.tryAcquire(): // No caller waits for these, so a slow origin would otherwise get ever more loads.
+		f, _ := l.board(l.key, true)
+		go func(ctx context.Context) {
+			defer l.refreshes.release()
+			l.under(lease)(ctx, ctx, f)
+		}(context.WithoutCancel(ctx))
 	default:
 		go l.cluster.release(l.cluster.life, l.key, lease.Token, "")
 	}
-}
-
-// fly returns the key's flight. It starts one with work if there is none, or if replace is true.
-func (l load) fly(ctx context.Context, replace bool, work func(context.Context) outcome) *flight {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	current := l.flights[l.key]
-	if current != nil && !replace {
-		return current
-	}
-	f := &flight{done: make(chan struct{})}
-	if l.life.Err() != nil {
-		f.err = ErrClosed
-		close(f.done)
-		return f
-	}
-	if l.flights[l.key] = f; current != nil {
-		current.successor = f
-	}
-	l.running.Go(func() {
-		ctx, cancel := context.WithCancel(context.WithValue(context.WithoutCancel(ctx), loading{l.loads, l.key}, true))
-		defer cancel()
-		defer context.AfterFunc(l.life, cancel)()
-		if f.outcome = work(ctx); f.err != nil && ctx.Err() != nil {
-			f.outcome = outcome{err: ErrClosed}
-		}
-		l.mutex.Lock()
-		defer l.mutex.Unlock()
-		if close(f.done); l.flights[l.key] == f {
-			delete(l.flights, l.key)
-		}
-	})
-	return f
+	return cached
 }
 
 // waitForOthers waits until the key has a value, its load has failed, or this process gets the lease.
-func (l load) waitForOthers(ctx context.Context) outcome {
+func (l load) waitForOthers(ctx, waiting context.Context, f *flight) outcome {
 	for round, deadline := 0, time.Now().Add(l.timeout); time.Now().Before(deadline); round++ {
 		asked := time.Now()
-		found, err := l.askForLease(ctx)
-		switch failure := found.GetLoadFailure(); {
-		case isOutage(err) && ctx.Err() == nil:
-			return l.withoutCache(ctx)
+		found, err := l.askForLease(waiting)
+		failure := found.GetLoadFailure()
+		l.noteThrottling(failure)
+		switch {
+		case err != nil && (hasEnded(waiting) || l.life.Err() != nil):
+			return l.land(l.key, f, outcome{isAbandoned: true})
+		case isOutage(err):
+			return l.withoutCache(ctx, waiting, f)
 		case err != nil:
-			return outcome{err: err}
+			return l.land(l.key, f, outcome{err: err})
 		case found.Outcome != pb.GetOutcome_GET_OUTCOME_MISS:
 			if len(found.LeaseToken) > 0 { // The next caller refreshes the value.
-				l.cluster.release(ctx, l.key, found.LeaseToken, "")
+				go l.cluster.release(l.cluster.life, l.key, found.LeaseToken, "")
 			}
-			return outcomeOf(found.Outcome, found.Value, asked)
+			return l.land(l.key, f, outcomeOf(found.Outcome, found.Value, asked))
 		case len(found.LeaseToken) > 0:
-			return l.underLease(ctx, &pb.LeaseAt{Token: found.LeaseToken, LeaseMs: found.LeaseMs, RecentlyChanged: found.RecentlyChanged})
+			return l.under(&pb.LeaseAt{Token: found.LeaseToken, LeaseMs: found.LeaseMs, RecentlyChanged: found.RecentlyChanged})(ctx, waiting, f)
 		case failure != nil && !failure.MayWait:
 			metadata := map[string]string{"retry_after_ms": strconv.Itoa(int(failure.RetryAfterMs))}
-			return outcome{err: &Error{codes.Aborted, "LOAD_FAILED", "another caller's load failed: " + failure.Error, metadata}}
+			return l.land(l.key, f, outcome{err: &Error{codes.Aborted, "LOAD_FAILED", "another caller's load failed: " + failure.Error, metadata}})
 		}
-		sleep(ctx, backoff(round)-time.Since(asked)) // A node with too many waiting callers responds at once.
+		sleep(waiting, backoff(round)-time.Since(asked)) // A node with too many waiting callers responds at once.
 	}
-	return outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v", l.timeout))}
+	return l.land(l.key, f, outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v", l.timeout))})
 }
 
 func (l load) askForLease(ctx context.Context) (found *pb.GetResponse, err error) {
+	patience := max(l.patience, minAttempt)
+	wait := min(leaseWait, patience/2)
+	ctx, cancel := context.WithTimeout(ctx, wait+patience)
+	defer cancel()
 	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{ShortFirst: true}}
-	select {
-	case l.waits <- struct{}{}:
-		defer func() { <-l.waits }()
-	default: // Thousands of unary calls would overload the node, which looks like an outage.
+	if !l.waits.tryAcquire() { // Thousands of unary calls would overload the node, which looks like an outage.
 		result, err := l.cluster.run(ctx, &call{key: l.key, operation: &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: request}}})
 		return result.GetGet(), err
 	}
-	request.Lease.WaitMs = uint32(leaseWait.Milliseconds())
-	err = l.cluster.unary(ctx, l.key, leaseWait, func(ctx context.Context, n *node) (err error) {
+	defer l.waits.release()
+	request.Lease.WaitMs = uint32(wait.Milliseconds())
+	err = l.cluster.unary(ctx, l.key, wait, func(ctx context.Context, n *node) (err error) {
 		found, err = pb.NewCacheServiceClient(n.conn).Get(ctx, request)
 		return err
 	})
 	return found, err
 }
 
-// underLease loads the value, and stores it or releases the lease.
-func (l load) underLease(ctx context.Context, lease *pb.LeaseAt) outcome {
-	token := lease.Token
-	if lease.RecentlyChanged {
-		ctx = context.WithValue(ctx, recentlyChanged{}, true)
+// withoutCache loads during an outage, unless the nodes have been protecting the origin.
+func (l load) withoutCache(ctx, waiting context.Context, f *flight) outcome {
+	if l.isThrottled() {
+		return l.land(l.key, f, outcome{err: errThrottled})
 	}
-	renewals, stop := context.WithCancel(ctx)
-	defer stop()
-	go l.renew(renewals, token, time.Duration(max(lease.LeaseMs, 3))*time.Millisecond/3)
-	began := time.Now()
-	data, err := l.callLoader(ctx)
-	loaded, cleanup := time.Now(), context.WithoutCancel(ctx)
-	request := l.options.request(l.key, data)
-	switch {
+	return l.under(nil)(ctx, waiting, f)
+}
+
+// alone loads a value for this caller only.
+func (l load) alone(ctx context.Context) outcome {
+	result := l.withoutCache(ctx, ctx, newFlight())
+	if result.isAbandoned {
+		return outcome{err: l.interrupted(ctx)}
+	}
+	return result
+}
+
+// under returns the work of calling the loader under a lease, which is nil during an outage. Another goroutine looks
+// after the lease and the flight, so that they end in time even if the loader does not.
+func (l load) under(lease *pb.LeaseAt) work {
+	return func(caller, _ context.Context, f *flight) outcome {
+		ctx, cancel := l.loaderContext(caller, lease)
+		defer cancel()
+		// Frameworks reuse the caller's context once the call has returned.
+		traced := trace.ContextWithSpan(context.Background(), trace.SpanFromContext(caller))
+		loaded := make(chan outcome)
+		if !l.spawn(func() { l.land(l.key, f, l.supervise(ctx, traced, lease, loaded)) }) {
+			return l.land(l.key, f, outcome{isAbandoned: true})
+		}
+		result := outcome{cutoff: time.Now(), uncached: lease == nil}
+		if result.data, result.err = l.callLoader(ctx); hasEnded(ctx) || !send(ctx, loaded, result) {
+			if l.interrupted(caller) != nil {
+				return outcome{isAbandoned: true}
+			}
+			result.data, result.err = nil, l.tooSlow
+			<-ctx.Done()
+		}
+		storing, stop := context.WithTimeout(caller, l.cluster.patience(caller))
+		defer stop()
+		await(storing, f.done)
+		l.land(l.key, f, result) // In case a node hangs.
+		if !f.isAbandoned {
+			result = f.outcome
+		}
+		result.isOwn = true
+		return result
+	}
+}
+
+func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Context, context.CancelFunc) {
+	ctx = context.WithValue(context.WithValue(ctx, loading{loads: l.loads}, true), loading{l.loads, l.key}, true)
+	if lease.GetRecentlyChanged() {
+		ctx = context.WithValue(ctx, recentlyChanged{}, true)
+	} else {
+		ctx = context.WithValue(ctx, recentlyChanged{}, nil) // Hides that of an enclosing load.
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, l.timeout, l.tooSlow)
+	stop := context.AfterFunc(l.life, cancel)
+	return ctx, func() { stop(); cancel() }
+}
+
+// supervise renews the lease until the loader has returned or its context has ended. It then fills or releases it.
+//
+// Renewals go on after a refusal, which may only mean that the key's primary was unreachable. The pauses double, and
+// no renewal waits for an earlier one, so a short lease survives the loss of the first.
+func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, loaded <-chan outcome) outcome {
+	longest := time.Duration(max(lease.GetLeaseMs(), 3)) * time.Millisecond / 3
+	for age, pause := time.Duration(0), min(firstRenewal, longest); ; pause = min(age, longest) {
+		var renewal <-chan time.Time
+		if lease != nil {
+			renewal = time.After(pause)
+		}
+		select {
+		case <-renewal:
+			age += pause
+			operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Renew{Renew: &pb.HeldLease{Key: l.key, LeaseToken: lease.Token}}}
+			go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
+		case result := <-loaded:
+			return l.end(ctx, lease, result)
+		case <-loaderContext.Done():
+			if context.Cause(loaderContext) == l.tooSlow {
+				return l.end(ctx, lease, outcome{err: l.tooSlow})
+			}
+			if lease != nil {
+				l.cluster.release(ctx, l.key, lease.Token, "")
+			}
+			return outcome{isAbandoned: true}
+		}
+	}
+}
+
+// end stores the loader's result, or reports its failure.
+func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome) outcome {
+	if lease == nil {
+		return result
+	}
+	loaded, request := time.Now(), l.options.request(l.key, result.data)
+	switch err := result.err; {
 	case errors.Is(err, ErrNotFound):
 		request = &pb.SetRequest{Key: l.key, Absent: true, TtlSeconds: seconds(l.options.absentTTL), Tags: l.options.tags}
-	case err != nil && ctx.Err() != nil:
-		l.cluster.release(cleanup, l.key, token, "")
-		return outcome{err: err}
 	case err != nil:
 		l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", err)
 		failure := strings.ToValidUTF8(err.Error()[:min(len(err.Error()), maxFailureBytes)], "")
-		if old := l.cluster.release(cleanup, l.key, token, cmp.Or(failure, "unknown error")); old != nil {
+		if old := l.cluster.release(ctx, l.key, lease.Token, cmp.Or(failure, "unknown error")); old != nil {
 			return outcomeOf(old.Outcome, old.Value, loaded)
 		}
 		return outcome{err: err}
 	}
-	request.LeaseToken, request.LoadSeconds = token, seconds(loaded.Sub(began))
-	result, failure := l.cluster.run(cleanup, setCall(request))
+	request.LeaseToken, request.LoadSeconds = lease.Token, seconds(loaded.Sub(result.cutoff))
+	response, failure := l.cluster.run(ctx, setCall(request))
 	if failure != nil {
 		l.cluster.log.WarnContext(ctx, "cacheservice: could not store a loaded value", "error", failure)
 		if !isTransient(failure) {
-			l.cluster.release(cleanup, l.key, token, "")
+			l.cluster.release(ctx, l.key, lease.Token, "")
 		}
 	}
-	if set := result.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
+	if set := response.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
 		set.GetReason() == pb.NotStoredReason_NOT_STORED_REASON_NO_TTL {
-		return outcome{data: data, err: err, cutoff: loaded} // The lease shows that nobody wrote the key during the load.
+		result.cutoff = loaded // The lease shows that nobody wrote the key during the load.
 	}
-	return outcome{data: data, err: err, cutoff: began}
+	return result
 }
 
-// renew goes on after a refusal, which may only mean that the key's primary was unreachable. The pauses double up
-// to longest, and no renewal waits for an earlier one, so a short lease survives the loss of the first.
-func (l load) renew(ctx context.Context, token []byte, longest time.Duration) {
-	for age, pause := time.Duration(0), min(firstRenewal, longest); sleep(ctx, pause); pause = min(age, longest) {
-		age += pause
-		operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Renew{Renew: &pb.HeldLease{Key: l.key, LeaseToken: token}}}
-		go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
-	}
-}
-
-func (l load) withoutCache(ctx context.Context) outcome {
-	began := time.Now()
-	data, err := l.callLoader(ctx)
-	return outcome{data: data, err: err, cutoff: began, uncached: true}
-}
-
-// callLoader returns in time even if the loader ignores its context.
 func (l load) callLoader(ctx context.Context) (data []byte, err error) {
 	ctx, span := startSpan(ctx, "load")
 	defer span.end(&err)
-	ctx, cancel := context.WithTimeout(ctx, l.timeout)
-	defer cancel()
-	result, done := outcome{err: errors.New("cacheservice: the loader called runtime.Goexit")}, make(chan struct{})
-	go func() {
-		defer close(done)
-		defer func() {
-			if cause := recover(); cause != nil {
-				result.err = fmt.Errorf("cacheservice: the loader panicked: %v", cause)
-				l.cluster.log.ErrorContext(ctx, result.err.Error(), "stack", string(debug.Stack()))
-			}
-		}()
-		result.data, result.err = l.loader(ctx)
+	defer func() {
+		if cause := recover(); cause != nil {
+			err = fmt.Errorf("cacheservice: the loader panicked: %v", cause)
+			l.cluster.log.ErrorContext(ctx, err.Error(), "stack", string(debug.Stack()))
+		}
 	}()
-	if !await(ctx, done) {
-		return nil, ctx.Err()
+	if hasEnded(ctx) {
+		return nil, context.DeadlineExceeded
 	}
-	return result.data, result.err
+	return l.loader(ctx)
 }
 
-func outcomeOf(found pb.GetOutcome, data []byte, cutoff time.Time) outcome {
-	if !hasValue(found) {
-		return outcome{err: ErrNotFound, cutoff: cutoff}
+// interrupted returns the error of a call that must end, or nil.
+func (l load) interrupted(ctx context.Context) error {
+	switch {
+	case l.life.Err() != nil:
+		return ErrClosed
+	case hasEnded(ctx):
+		return cmp.Or(ctx.Err(), context.DeadlineExceeded)
 	}
-	return outcome{data: data, cutoff: cutoff}
+	return nil
+}
+
+// hasEnded also checks the deadline, because a database driver may notice it before the context does.
+func hasEnded(ctx context.Context) bool {
+	deadline, ok := ctx.Deadline()
+	return ctx.Err() != nil || ok && !time.Now().Before(deadline)
+}
+
+func send[T any](ctx context.Context, channel chan<- T, value T) bool {
+	select {
+	case channel <- value:
+		return true
+	case <-ctx.Done():
+		return false
+	}
 }
 
 func isOutage(err error) bool { return isTransient(err) || errors.Is(err, errExhausted) }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"strings"
 	"sync"
 	"time"
 
@@ -52,7 +53,7 @@ func (c *Client) acquire(caller context.Context, key string, ttl time.Duration, 
 	if ttl < minLockTTL {
 		return nil, invalid("ttl", "at least 100ms", ttl)
 	}
-	l := &Lock{cluster: c.cluster, key: key, ttl: ttl, holder: []byte(rand.Text())}
+	l := &Lock{cluster: c.cluster, key: strings.Clone(key), ttl: ttl, holder: []byte(rand.Text())}
 	for round, responded := 0, time.Now(); ; round++ {
 		if err = l.write(ctx); err == ErrLockBusy {
 			responded = time.Now()

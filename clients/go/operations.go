@@ -2,11 +2,13 @@ package cacheservice
 
 import (
 	"context"
+	"strings"
 
 	pb "cacheservice/v1"
 )
 
-// This file has the operations that values, loads and locks share.
+// This file has the operations that values, loads and locks share. Requests have copies of their keys: they may outlive
+// a cancelled call, and frameworks such as Fiber then reuse the memory of its strings.
 
 // run executes a call that is not in columns, and returns its result.
 func (c *cluster) run(ctx context.Context, call *call) (*pb.KeyResult, error) {
@@ -17,7 +19,7 @@ func (c *cluster) run(ctx context.Context, call *call) (*pb.KeyResult, error) {
 }
 
 func getOperation(key string) *pb.KeyOperation {
-	return &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: &pb.GetRequest{Key: key}}}
+	return &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: &pb.GetRequest{Key: strings.Clone(key)}}}
 }
 
 // lookup reads an entry with its version.
@@ -59,7 +61,7 @@ func (c *cluster) set(ctx context.Context, request *pb.SetRequest) (uint64, erro
 }
 
 func deleteCall(key string, version *uint64) *call {
-	request := &pb.DeleteRequest{Key: key, IfVersion: version}
+	request := &pb.DeleteRequest{Key: strings.Clone(key), IfVersion: version}
 	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Delete{Delete: request}}
 	return &call{key: key, operation: operation, attempt: &request.Attempt, once: version != nil}
 }
@@ -78,4 +80,15 @@ func (c *cluster) release(ctx context.Context, key string, token []byte, failure
 
 func hasValue(outcome pb.GetOutcome) bool {
 	return outcome == pb.GetOutcome_GET_OUTCOME_HIT || outcome == pb.GetOutcome_GET_OUTCOME_STALE
+}
+
+// missingValue returns the error for an outcome without a value, and otherwise nil.
+func missingValue(outcome pb.GetOutcome) error {
+	switch {
+	case hasValue(outcome):
+		return nil
+	case outcome == pb.GetOutcome_GET_OUTCOME_ABSENT:
+		return ErrNotFound
+	}
+	return ErrCacheMiss
 }

@@ -2,7 +2,7 @@ package cacheservice
 
 import (
 	"math"
-	"slices"
+	"strings"
 	"time"
 
 	pb "cacheservice/v1"
@@ -14,14 +14,15 @@ const (
 	maxTTL      = 10 * 365 * 24 * time.Hour
 )
 
-// An Option describes an entry that is written or loaded. Durations are 0 to ten years, and are rounded up to
-// milliseconds. Without an option, or with 0, the namespace's setting applies.
+// An Option describes an entry that is written or loaded. Durations are a millisecond to ten years, and are rounded up
+// to milliseconds. Without an option, or with 0, the namespace's setting applies.
 type Option func(*options)
 
 type options struct {
 	ttl, stale, staleIfError, absentTTL time.Duration
 	tags                                []string
 	conditions                          []func(*pb.SetRequest)
+	inBackground                        bool
 }
 
 // TTL is the time for which the entry is fresh.
@@ -37,7 +38,17 @@ func StaleIfError(d time.Duration) Option { return func(o *options) { o.staleIfE
 func AbsentTTL(d time.Duration) Option { return func(o *options) { o.absentTTL = d } }
 
 // Tags are labels for [Client.InvalidateTag]: at most 16, of 1 to 128 bytes each.
-func Tags(tags ...string) Option { return func(o *options) { o.tags = slices.Concat(o.tags, tags) } }
+func Tags(tags ...string) Option {
+	return func(o *options) {
+		for _, tag := range tags {
+			o.tags = append(o.tags, strings.Clone(tag))
+		}
+	}
+}
+
+// InBackground lets the loader of a GetOrLoad outlive its call, in a goroutine of its own. No caller then waits for a
+// refresh, and a load goes on if its caller gives up. The loader must use nothing that belongs to the request.
+func InBackground() Option { return func(o *options) { o.inBackground = true } }
 
 // IfAbsent makes Set fail with [ErrConflict] if the key has an entry.
 func IfAbsent() Option {
@@ -61,11 +72,14 @@ func condition(apply func(*pb.SetRequest)) Option {
 func parseOptions(list []Option) (*options, error) {
 	o := &options{}
 	for _, apply := range list {
+		if apply == nil {
+			return nil, invalid("option", "an Option", "nil")
+		}
 		apply(o)
 	}
 	for i, d := range []time.Duration{o.ttl, o.stale, o.staleIfError, o.absentTTL} {
-		if d < 0 || d > maxTTL {
-			return nil, invalid([]string{"TTL", "Stale", "StaleIfError", "AbsentTTL"}[i], "0 to ten years", d)
+		if err := checkDuration([]string{"TTL", "Stale", "StaleIfError", "AbsentTTL"}[i], d); err != nil {
+			return nil, err
 		}
 	}
 	for _, tag := range o.tags {
@@ -82,9 +96,26 @@ func parseOptions(list []Option) (*options, error) {
 	return o, nil
 }
 
+// parseWriteOptions refuses the options that only GetOrLoad has.
+func parseWriteOptions(list []Option) (*options, error) {
+	o, err := parseOptions(list)
+	if err == nil && (o.absentTTL != 0 || o.inBackground) {
+		return nil, invalid("options", "without AbsentTTL and InBackground, which are for GetOrLoad", "one of them")
+	}
+	return o, err
+}
+
+// checkDuration refuses less than a millisecond, which is a number of seconds or milliseconds that lacks its unit.
+func checkDuration(field string, d time.Duration) error {
+	if d != 0 && (d < time.Millisecond || d > maxTTL) {
+		return invalid(field, "0, or a time.Duration of a millisecond to ten years, such as 60*time.Second", d)
+	}
+	return nil
+}
+
 func (o *options) request(key string, value []byte) *pb.SetRequest {
 	request := &pb.SetRequest{
-		Key: key, Value: value, Tags: o.tags,
+		Key: strings.Clone(key), Value: value, Tags: o.tags,
 		TtlSeconds: seconds(o.ttl), StaleSeconds: seconds(o.stale), StaleIfErrorSeconds: seconds(o.staleIfError),
 	}
 	for _, apply := range o.conditions {

@@ -29,7 +29,7 @@ func (s span) end(err *error) {
 		return
 	}
 	switch err := *err; {
-	case errors.Is(err, ErrNotFound):
+	case errors.Is(err, ErrCacheMiss), errors.Is(err, ErrNotFound):
 		s.SetAttributes(attribute.String("cacheservice.outcome", "miss"))
 	case err != nil && err != ErrConflict && err != ErrLockBusy:
 		name := fmt.Sprintf("%T", err)

@@ -37,8 +37,12 @@ type User struct {
 }
 
 // queryUser stands for a slow database.
-func queryUser(_ context.Context, id string) (User, error) {
+func queryUser(ctx context.Context, id string) (User, error) {
 	log.Printf("querying user %q", id)
-	time.Sleep(100 * time.Millisecond)
-	return User{ID: id, Name: "Ada"}, nil
+	select {
+	case <-time.After(100 * time.Millisecond):
+		return User{ID: id, Name: "Ada"}, nil
+	case <-ctx.Done():
+		return User{}, ctx.Err()
+	}
 }

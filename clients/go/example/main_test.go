@@ -17,7 +17,7 @@ func TestUsersExpire(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Hour) // Takes no time.
-		if _, err := users.Get(t.Context(), "user:1"); !errors.Is(err, cacheservice.ErrNotFound) {
+		if _, err := users.Get(t.Context(), "user:1"); !errors.Is(err, cacheservice.ErrCacheMiss) {
 			t.Fatalf("got %v", err)
 		}
 	})

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"cacheservice"
+	pb "cacheservice/v1"
 )
 
 type request struct {
@@ -26,7 +27,8 @@ type request struct {
 	Value                       json.RawMessage
 	Values                      map[string]json.RawMessage
 	Error                       *string
-	Wait                        bool
+	To, Nested                  string
+	Wait, Background, Message   bool
 
 	Delta         int64   `json:"delta,string"`
 	IfVersion     *uint64 `json:"if_version,string"`
@@ -40,6 +42,7 @@ type request struct {
 	Stale         int     `json:"stale_ms"`
 	StaleIfError  int     `json:"stale_if_error_ms"`
 	AbsentTTL     int     `json:"absent_ttl_ms"`
+	Deadline      int     `json:"deadline_ms"`
 	Over          int     `json:"over_ms"`
 }
 
@@ -67,7 +70,7 @@ func main() {
 			switch result, err := a.execute(ctx, r); {
 			case err == nil:
 				a.write(map[string]any{"id": r.ID, "result": result})
-			case errors.Is(err, cacheservice.ErrNotFound), err == cacheservice.ErrConflict, err == cacheservice.ErrLockBusy:
+			case err == cacheservice.ErrCacheMiss, errors.Is(err, cacheservice.ErrNotFound), err == cacheservice.ErrConflict, err == cacheservice.ErrLockBusy:
 				a.write(map[string]any{"id": r.ID})
 			default:
 				a.write(map[string]any{"id": r.ID, "error": reason(err), "message": err.Error()})
@@ -137,8 +140,29 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 			return true, err
 		}
 		return false, nil
+	case "lookup":
+		switch _, err := cache.Lookup(ctx, r.Key); err {
+		case cacheservice.ErrCacheMiss:
+			return "miss", nil
+		case cacheservice.ErrNotFound:
+			return "absent", nil
+		default:
+			return "hit", err
+		}
+	case "copy":
+		if r.Message {
+			return nil, copyValue(ctx, cacheservice.Proto[*pb.Attempt](client), r)
+		}
+		return nil, copyValue(ctx, cacheservice.Typed[any](client), r)
+	case "mistaken_set":
+		return cache.Set(ctx, r.Key, json.RawMessage("1"), cacheservice.TTL(3600))
 	case "get_or_load":
-		return cache.GetOrLoad(ctx, r.Key, func(ctx context.Context) (json.RawMessage, error) { return a.load(ctx, r.ID) }, r.options()...)
+		if r.Deadline > 0 {
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithTimeout(ctx, ms(r.Deadline))
+			defer cancel()
+		}
+		return cache.GetOrLoad(ctx, r.Key, func(ctx context.Context) (json.RawMessage, error) { return a.load(ctx, cache, r.ID) }, r.options()...)
 	case "loaded":
 		if loader, ok := a.loaders.LoadAndDelete(r.Call); ok {
 			loader.(chan request) <- r
@@ -171,11 +195,22 @@ func (a *adapter) open(r request) error {
 	return err
 }
 
-func (a *adapter) load(ctx context.Context, id int) (json.RawMessage, error) {
+func copyValue[T any](ctx context.Context, cache cacheservice.Cache[T], r request) error {
+	value, err := cache.Get(ctx, r.Key)
+	if err == nil {
+		_, err = cache.Set(ctx, r.To, value)
+	}
+	return err
+}
+
+func (a *adapter) load(ctx context.Context, cache cacheservice.Cache[json.RawMessage], id int) (json.RawMessage, error) {
 	loaded := make(chan request, 1)
 	a.loaders.Store(id, loaded)
 	a.write(map[string]any{"id": id, "event": "load", "recently_changed": cacheservice.RecentlyChanged(ctx)})
+	defer context.AfterFunc(ctx, func() { a.write(map[string]any{"id": id, "event": "stop"}) })()
 	switch r := <-loaded; {
+	case r.Nested != "":
+		return cache.GetOrLoad(ctx, r.Nested, func(context.Context) (json.RawMessage, error) { return r.Value, nil })
 	case r.Error != nil:
 		return nil, loaderError{errors.New(*r.Error)}
 	case r.Value == nil || string(r.Value) == "null":
@@ -189,6 +224,9 @@ func (r request) options() []cacheservice.Option {
 	options := []cacheservice.Option{
 		cacheservice.TTL(ms(r.TTL)), cacheservice.Stale(ms(r.Stale)), cacheservice.StaleIfError(ms(r.StaleIfError)),
 		cacheservice.AbsentTTL(ms(r.AbsentTTL)), cacheservice.Tags(r.Tags...),
+	}
+	if r.Background {
+		options = append(options, cacheservice.InBackground())
 	}
 	if r.IfAbsent {
 		options = append(options, cacheservice.IfAbsent())
@@ -207,6 +245,8 @@ func reason(err error) string {
 	switch {
 	case errors.As(err, &loaderError{}):
 		return "LOADER_ERROR"
+	case errors.Is(err, cacheservice.ErrUndecodable):
+		return "UNDECODABLE_VALUE"
 	case errors.Is(err, context.Canceled):
 		return "CANCELLED"
 	case errors.Is(err, cacheservice.ErrOutcomeUnknown):
