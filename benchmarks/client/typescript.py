@@ -26,8 +26,8 @@ WARM_UP_SECONDS = 1.5
 
 @contextmanager
 def callers(servers: Sequence[int], *arguments: str) -> Iterator[Callable[[float], Turn]]:
-    """Runs benchmark/load.ts. Yields a function that takes a turn of so many seconds."""
-    command = (program("node"), str(PACKAGE / "dist/benchmark/load.js"), *arguments)
+    """Runs benchmark/load.mts. Yields a function that takes a turn of so many seconds."""
+    command = (program("node"), str(PACKAGE / "dist/benchmark/load.mjs"), *arguments)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
         def turn(seconds: float) -> Turn:

@@ -40,12 +40,50 @@ def test_the_stubs_are_up_to_date(tmp_path: Path) -> None:
     run("diff", "--recursive", "src/generated", tmp_path / "src/generated")
 
 
-def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
-    [packed] = json.loads(run("npm", "pack", "--ignore-scripts", "--json", "--pack-destination", tmp_path))
-    (tmp_path / "package.json").write_text('{"type": "module"}')
-    install = ("npm", "install", "--prefer-offline", "--no-audit", "--no-fund")
-    run(*install, f"./{packed['filename']}", "keyv@5", "@types/node@20", folder=tmp_path)
+def install(folder: Path, kind: str, *packages: str) -> None:
+    """Makes a project of the module `kind` that has installed the package, as its users do."""
+    [packed] = json.loads(run("npm", "pack", "--ignore-scripts", "--json", "--pack-destination", folder))
+    (folder / "package.json").write_text(json.dumps({"type": kind}))
+    options = ("--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts")
+    run("npm", "install", *options, f"./{packed['filename']}", *packages, folder=folder)
 
+
+SERVICE = """
+const { Client } = require("cacheservice");
+const { KeyvStore } = require("cacheservice/keyv");
+
+exports.roundTrip = async () => {
+  const cache = new Client(process.env.CACHE, { timeoutMs: 30000 });
+  try {
+    await new KeyvStore(cache).get("missing");
+    return await cache.getOrLoad(`commonjs:${Math.random()}`, () => ({ works: [true] }), { ttlMs: 60000 });
+  } finally {
+    await cache.close();
+  }
+};
+"""
+
+
+def test_it_can_be_required_bundled_and_tested_with_jest(
+    shared_cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    project, bundle, cache = tmp_path / "project", tmp_path / "bundle.js", shared_cluster.addresses[0]
+    project.mkdir()
+    install(project, "commonjs", "esbuild@0", "jest@29")
+    (project / "service.js").write_text(SERVICE)
+    (project / "main.js").write_text('require("./service").roundTrip().then(console.log);')
+    (project / "service.test.js").write_text(
+        'const { roundTrip } = require("./service");'
+        'test("it", () => expect(roundTrip()).resolves.toEqual({ works: [true] }), 60000);'
+    )
+    run("npx", "jest", folder=project, CACHE=cache)
+    run("npx", "esbuild", "main.js", "--bundle", "--platform=node", f"--outfile={bundle}", folder=project)
+    for command in (["main.js"], [bundle], ["--jitless", bundle]):  # The last has no WebAssembly.
+        assert run("node", *command, folder=project, CACHE=cache) == "{ works: [ true ] }\n"
+
+
+def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
+    install(tmp_path, "module", "keyv@5", "@types/node@20")
     service, guide = map(_samples, (PACKAGE / "README.md", ROOT / "docs/guides/typescript.md"))
     assert len(service.splitlines()) <= 20
     port = free_port()

@@ -27,7 +27,7 @@ def build() -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Tests run in several processes.
         if _is_outdated(PACKAGE / "node_modules/.package-lock.json", lock_file):
             run(npm, "ci", "--ignore-scripts", "--prefer-offline")
-        sources = [path for name in ("src", "test", "benchmark") for path in (PACKAGE / name).rglob("*.ts")]
+        sources = [path for name in ("src", "test", "benchmark") for path in (PACKAGE / name).rglob("*ts")]
         if _is_outdated(stamp, *PACKAGE.glob("*.json"), *sources):
             run(PACKAGE / "node_modules/.bin/tsc")
             stamp.touch()

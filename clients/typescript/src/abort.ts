@@ -1,4 +1,4 @@
-import { setTimeout } from "node:timers/promises";
+import { setTimeout as delay } from "node:timers/promises";
 
 const callbacks = new WeakMap<AbortSignal, Set<() => void>>();
 
@@ -36,8 +36,17 @@ export function abortable<T>(promise: Promise<T>, signal: AbortSignal | undefine
   });
 }
 
+/** Whether the promise settles in time. `ms` may be Infinity. */
+export function within(promise: Promise<unknown>, ms: number): Promise<boolean> {
+  return new Promise((resolve) => {
+    const timer = ms < Infinity ? setTimeout(resolve, Math.max(0, ms), false) : undefined;
+    const settled = () => (clearTimeout(timer), resolve(true));
+    promise.then(settled, settled);
+  });
+}
+
 export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
-  return abortable(setTimeout(ms), signal);
+  return abortable(delay(ms), signal);
 }
 
 /** Returns the pause in milliseconds after so many failures: exponential from 10 ms, with jitter. */

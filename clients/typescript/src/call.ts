@@ -62,6 +62,8 @@ export class Call {
   unsubscribe?: () => void;
   /** The error of the last attempt. */
   error?: CacheError;
+  /** The last error that a node gave as its reason. A later timeout says less. */
+  refusal?: CacheError;
   /** The addresses that have failed the call in this round. */
   tried?: Set<string>;
   rounds = 0;

@@ -1,15 +1,41 @@
 // Checks arguments before they join a batch, where one that cannot be serialized would fail other callers too.
 
 import { InvalidArgumentError } from "./errors.js";
+import { isPlain } from "./json.js";
 
-const MAX_KEY_BYTES = 1024;
+export const MAX_KEY_BYTES = 1024;
 const MAX_TAG_BYTES = 128;
 const MAX_TAGS = 16;
 const TEN_YEARS_MS = 315_360_000_000;
 
 export function invalid(field: string, bound: string, got: unknown): InvalidArgumentError {
-  const message = `${field} must be ${bound}, got ${String(got).slice(0, 100) || "nothing"}`;
+  const message = `${field} must be ${bound}, got ${describe(got).slice(0, 200) || "nothing"}`;
   return new InvalidArgumentError(message, { metadata: { field, bound } });
+}
+
+function describe(value: unknown): string {
+  return typeof value === "object" && value && isPlain(value) ? "an object" : String(value);
+}
+
+/** Refuses what JavaScript would ignore: unknown options, and arguments after them. */
+export function options(given: unknown, names: readonly string[], surplus: readonly unknown[] = []): void {
+  if (typeof given !== "object" || !given || Array.isArray(given) || !isPlain(given)) {
+    throw invalid("options", `an object with any of ${names.join(", ")}`, given);
+  }
+  for (const name in given) {
+    if (!names.includes(name)) throw invalid("options", `an object with any of ${names.join(", ")}`, `"${name}"`);
+  }
+  if (surplus.length) throw invalid("options", "the last argument", `${surplus.length} more`);
+}
+
+export function signal(value: AbortSignal | undefined): AbortSignal | undefined {
+  if (value === undefined || typeof value?.throwIfAborted === "function") return value;
+  throw invalid("signal", "an AbortSignal", value);
+}
+
+export function flag(field: string, value = false): boolean {
+  if (typeof value === "boolean") return value;
+  throw invalid(field, "true or false", value);
 }
 
 export function text(field: string, value: string, maxBytes = MAX_KEY_BYTES): string {
@@ -29,8 +55,24 @@ export function tags(values: readonly string[] = []): string[] {
 
 /** Returns the distinct keys. */
 export function keys(values: Iterable<string>): string[] {
-  if (typeof values === "string") throw invalid("keys", "an iterable of strings", "a single string");
+  if (!isIterable(values)) throw invalid("keys", "an array or another iterable of strings", values);
   return Array.from(new Set(values), (key) => text("key", key));
+}
+
+/** Returns the last value of each key. */
+export function entries<T>(pairs: Iterable<readonly [string, T]>): Map<string, T> {
+  const bound = "an iterable of [key, value], such as a Map or Object.entries(values)";
+  if (!isIterable(pairs)) throw invalid("entries", bound, pairs);
+  const checked = new Map<string, T>();
+  for (const pair of pairs) {
+    if (!Array.isArray(pair) || pair.length !== 2) throw invalid("entries", bound, "another element");
+    checked.set(text("key", pair[0]), pair[1]);
+  }
+  return checked;
+}
+
+function isIterable(value: unknown): boolean {
+  return typeof value === "object" && value !== null && Symbol.iterator in value;
 }
 
 /** Returns the duration in whole milliseconds, rounded up because 0 means no expiry. */

@@ -4,10 +4,11 @@ import { trace, type Tracer } from "@opentelemetry/api";
 import { Effect, hasValue, type Invoke, type Scope } from "./call.js";
 import * as check from "./checks.js";
 import type { Service } from "./cluster.js";
-import { UnavailableError, type CacheError } from "./errors.js";
+import { FailedPreconditionError, UnavailableError, type CacheError } from "./errors.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import { Loads, type Loader } from "./loads.js";
 import { Claim, type Lock } from "./lock.js";
+import { FIELDS } from "./options.js";
 import type {
   CallOptions,
   ClientOptions,
@@ -71,22 +72,32 @@ export class Cache<T = unknown> {
     this.#values = new Values(codec, core.settings);
   }
 
-  /** Returns a view of the same keys and connections for another type. The default codec is unchecked JSON. */
+  /** Returns a view of the same keys and connections for another type. The default codec is JSON, without a schema. */
   typed<V>(codec: Codec<V> = json()): Cache<V> {
     return new Cache(this.core, codec);
   }
 
-  /** Returns the value, even a stale one. A miss, a cached absence and an undecodable value are undefined. */
-  get<V extends T = T>(key: string, options: CallOptions = {}): Promise<V | undefined> {
-    return this.#call("get", options, (scope) => this.#get(check.text("key", key), scope) as Promise<V | undefined>);
+  /** Returns the value, even a stale one; undefined without one. Rejects with an UndecodableValueError. */
+  get<V extends T = T>(key: string, options: CallOptions = {}, ...surplus: []): Promise<V | undefined> {
+    return this.#call(
+      "get",
+      FIELDS.call,
+      options,
+      surplus,
+      (scope) => this.#get(check.text("key", key), scope) as Promise<V | undefined>,
+    );
   }
 
-  /** Like `get`, with the entry's version and time to live. */
-  getEntry<V extends T = T>(key: string, options: CallOptions = {}): Promise<Entry<V> | undefined> {
-    return this.#call("get_entry", options, async (scope) => {
+  /** Like `get`, with the version and time to live. A miss is undefined, and an absence that a loader found null. */
+  getEntry<V extends T = T>(
+    key: string,
+    options: CallOptions = {},
+    ...surplus: []
+  ): Promise<Entry<V> | null | undefined> {
+    return this.#call("get_entry", FIELDS.call, options, surplus, async (scope) => {
       const found = await this.#execute("get", pb.GetRequest.create({ key }), Effect.None, scope);
-      const value = hasValue(found.outcome) ? (this.#values.decode(found.value) as V | undefined) : undefined;
-      if (value === undefined) return undefined;
+      if (!hasValue(found.outcome)) return found.outcome === pb.GetOutcome.ABSENT ? null : undefined;
+      const value = this.#values.decode(found.value) as V;
       const stale = found.outcome === pb.GetOutcome.STALE;
       return { value, version: found.version, ttlMs: Math.round(found.ttlSeconds * 1000), stale };
     });
@@ -94,12 +105,18 @@ export class Cache<T = unknown> {
 
   /**
    * Returns the cached value, or loads and caches it; undefined if the origin has none. Of all callers in all
-   * processes, one runs its loader and the others wait. While no node responds, each process loads for itself.
+   * processes, one runs its loader and the others wait; if its signal aborts, one of them loads instead. One caller
+   * refreshes a stale value, and the others get it meanwhile. While no node responds, each process loads for itself.
    *
    * Rejects with the loader's error, or with a LoadFailedError if the loader ran in another process.
    */
-  getOrLoad<V extends T = T>(key: string, loader: Loader<V>, options: LoadOptions = {}): Promise<V | undefined> {
-    return this.#call("get_or_load", options, (scope) => {
+  getOrLoad<V extends T = T>(
+    key: string,
+    loader: Loader<V>,
+    options: LoadOptions = {},
+    ...surplus: []
+  ): Promise<V | undefined> {
+    return this.#call("get_or_load", FIELDS.load, options, surplus, (scope) => {
       if (typeof loader !== "function") throw check.invalid("loader", "a function", typeof loader);
       return this.core.loads.get<T>({
         key: check.text("key", key),
@@ -114,38 +131,46 @@ export class Cache<T = unknown> {
         },
         absentTtlSeconds: check.seconds("absentTtlMs", options.absentTtlMs),
         loadTimeoutMs: check.duration("loadTimeoutMs", options.loadTimeoutMs ?? 5 * MINUTE_MS, 1, DAY_MS),
+        background: check.flag("background", options.background),
       }) as Promise<V | undefined>;
     });
   }
 
   /** Stores the value. Returns its version, which is never 0, or undefined if the condition does not hold. */
-  set(key: string, value: T, options: SetOptions = {}): Promise<bigint | undefined> {
-    return this.#call("set", options, (scope) =>
-      this.#set(check.text("key", key), this.#values.encode(value), options, scope),
+  set(key: string, value: T, options: SetOptions = {}, ...surplus: []): Promise<bigint | undefined> {
+    return this.#call("set", FIELDS.set, options, surplus, (scope) =>
+      this.#set(check.text("key", key), this.#encode(value), options, scope),
     );
   }
 
   /** Deletes the entry, and keeps a load in progress from being cached. Returns whether an entry was deleted. */
-  delete(key: string, options: DeleteOptions = {}): Promise<boolean> {
-    return this.#call("delete", options, (scope) => this.#delete(key, check.version(options.ifVersion), scope));
+  delete(key: string, options: DeleteOptions = {}, ...surplus: []): Promise<boolean> {
+    return this.#call("delete", FIELDS.delete, options, surplus, (scope) =>
+      this.#delete(key, check.version(options.ifVersion), scope),
+    );
   }
 
   /** Gives the entry a new time to live, counted from now. Returns whether it exists. */
-  touch(key: string, ttlMs: number, options: CallOptions = {}): Promise<boolean> {
-    return this.#call("touch", options, async (scope) => {
-      const request = pb.TouchRequest.create({ key, ttlSeconds: check.seconds("ttlMs", ttlMs) });
+  touch(key: string, ttlMs: number, options: CallOptions = {}, ...surplus: []): Promise<boolean> {
+    return this.#call("touch", FIELDS.call, options, surplus, async (scope) => {
+      const request = pb.TouchRequest.create({ key, ttlSeconds: check.seconds("ttlMs", ttlMs ?? NaN) });
       return (await this.#execute("touch", request, Effect.Idempotent, scope)).outcome === pb.TouchOutcome.TOUCHED;
     });
   }
 
   /**
    * Adds to a 64-bit counter exactly once, creating it if necessary, and returns the sum.
-   * The sum has the type of `delta`, so pass a bigint if it may exceed 2^53.
+   * The sum has the type of `delta`. With a number, a sum beyond 2^53 is stored, but rejects the call.
    */
   increment(key: string, delta?: number, options?: IncrementOptions): Promise<number>;
   increment(key: string, delta: bigint, options?: IncrementOptions): Promise<bigint>;
-  increment(key: string, delta: number | bigint = 1, options: IncrementOptions = {}): Promise<number | bigint> {
-    return this.#call("incr", options, async (scope) => {
+  increment(
+    key: string,
+    delta: number | bigint = 1,
+    options: IncrementOptions = {},
+    ...surplus: []
+  ): Promise<number | bigint> {
+    return this.#call("incr", FIELDS.increment, options, surplus, async (scope) => {
       const request = pb.IncrementRequest.create({
         key,
         delta: check.int64("delta", delta),
@@ -153,13 +178,16 @@ export class Cache<T = unknown> {
         ttlSeconds: check.seconds("ttlMs", options.ttlMs),
       });
       const { value } = await this.#execute("increment", request, Effect.Once, scope);
-      return typeof delta === "bigint" ? value : Number(value);
+      if (typeof delta === "bigint") return value;
+      if (Number.isSafeInteger(Number(value))) return Number(value);
+      const message = `the counter is now ${value}, which a number would round: pass a bigint as delta`;
+      throw new FailedPreconditionError(message, { reason: "COUNTER_OVERFLOW" });
     });
   }
 
   /** Returns the keys that have a value. Not atomic. */
-  getMany<V extends T = T>(keys: Iterable<string>, options: CallOptions = {}): Promise<Map<string, V>> {
-    return this.#call("get_many", options, async (scope) => {
+  getMany<V extends T = T>(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<Map<string, V>> {
+    return this.#call("get_many", FIELDS.call, options, surplus, async (scope) => {
       const distinct = check.keys(keys);
       const values = await Promise.all(distinct.map((key) => this.#get(key, scope)));
       return new Map(
@@ -169,27 +197,24 @@ export class Cache<T = unknown> {
   }
 
   /** Stores pairs of key and value, such as a Map. Not atomic: after an error, some may be stored. */
-  setMany(entries: Iterable<readonly [string, T]>, options: WriteOptions = {}): Promise<void> {
-    return this.#call("set_many", options, async (scope) => {
-      const encoded = Array.from(
-        new Map(entries),
-        ([key, value]) => [check.text("key", key), this.#values.encode(value)] as const,
-      );
+  setMany(entries: Iterable<readonly [string, T]>, options: WriteOptions = {}, ...surplus: []): Promise<void> {
+    return this.#call("set_many", FIELDS.write, options, surplus, async (scope) => {
+      const encoded = Array.from(check.entries(entries), ([key, value]) => [key, this.#encode(value)] as const);
       await allEnded(encoded.map(([key, value]) => this.#set(key, value, options, scope)));
     });
   }
 
   /** Deletes the entries, and returns how many there were. Not atomic. */
-  deleteMany(keys: Iterable<string>, options: CallOptions = {}): Promise<number> {
-    return this.#call("delete_many", options, async (scope) => {
+  deleteMany(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<number> {
+    return this.#call("delete_many", FIELDS.call, options, surplus, async (scope) => {
       const deleted = await allEnded(check.keys(keys).map((key) => this.#delete(key, undefined, scope)));
       return deleted.filter(Boolean).length;
     });
   }
 
   /** Removes all entries with the tag from all nodes, and returns their number. */
-  invalidateTag(tag: string, options: InvalidateOptions = {}): Promise<number> {
-    return this.#call("invalidate_tag", options, (scope) => {
+  invalidateTag(tag: string, options: InvalidateOptions = {}, ...surplus: []): Promise<number> {
+    return this.#call("invalidate_tag", FIELDS.invalidate, options, surplus, (scope) => {
       check.tag(tag);
       const request = { tag, tags: [], overSeconds: check.overSeconds(options.overMs) };
       return this.#invalidate("", request, scope, (stub, ...rest) => stub.invalidateTag(request, ...rest));
@@ -197,8 +222,8 @@ export class Cache<T = unknown> {
   }
 
   /** Removes all entries whose keys start with the non-empty prefix from all nodes, and returns their number. */
-  invalidatePrefix(prefix: string, options: InvalidateOptions = {}): Promise<number> {
-    return this.#call("invalidate_prefix", options, (scope) => {
+  invalidatePrefix(prefix: string, options: InvalidateOptions = {}, ...surplus: []): Promise<number> {
+    return this.#call("invalidate_prefix", FIELDS.invalidate, options, surplus, (scope) => {
       check.text("prefix", prefix);
       const request = { prefix, overSeconds: check.overSeconds(options.overMs) };
       return this.#invalidate(prefix, request, scope, (stub, ...rest) => stub.invalidatePrefix(request, ...rest));
@@ -206,8 +231,8 @@ export class Cache<T = unknown> {
   }
 
   /** Takes tokens from the key's bucket if it has enough. The bucket starts full, and refills evenly. */
-  rateLimit(key: string, options: RateLimitOptions): Promise<RateLimitResult> {
-    return this.#call("rate_limit", options, async (scope) => {
+  rateLimit(key: string, options: RateLimitOptions, ...surplus: []): Promise<RateLimitResult> {
+    return this.#call("rate_limit", FIELDS.rateLimit, options, surplus, async (scope) => {
       const request = pb.RateLimitRequest.create({
         key,
         limit: check.uint32("limit", options.limit),
@@ -226,17 +251,32 @@ export class Cache<T = unknown> {
   }
 
   /** Acquires a lock, waiting until it is free or the signal aborts. Not reentrant. Use a strict namespace. */
-  lock(key: string, options: LockOptions = {}): Promise<Lock> {
-    return this.#lock(key, options, true) as Promise<Lock>;
+  lock(key: string, options: LockOptions = {}, ...surplus: []): Promise<Lock> {
+    return this.#lock(key, options, surplus, true) as Promise<Lock>;
   }
 
   /** Like `lock`, but returns undefined at once if another caller holds the lock. */
-  tryLock(key: string, options: LockOptions = {}): Promise<Lock | undefined> {
-    return this.#lock(key, options, false);
+  tryLock(key: string, options: LockOptions = {}, ...surplus: []): Promise<Lock | undefined> {
+    return this.#lock(key, options, surplus, false);
   }
 
-  #call<R>(name: string, { signal }: CallOptions, run: (scope: Scope) => Promise<R>): Promise<R> {
-    return traced(this.core.tracer, name, signal, run);
+  #call<R>(
+    name: string,
+    fields: readonly string[],
+    options: CallOptions,
+    surplus: [],
+    run: (scope: Scope) => Promise<R>,
+  ): Promise<R> {
+    try {
+      check.options(options, fields, surplus);
+      return traced(this.core.tracer, name, check.signal(options.signal), run);
+    } catch (error) {
+      return Promise.reject(error);
+    }
+  }
+
+  #encode(value: T): Buffer {
+    return this.#values.bounded(this.#values.encode(value));
   }
 
   #get(key: string, scope: Scope): Promise<T | undefined> {
@@ -249,7 +289,11 @@ export class Cache<T = unknown> {
     const ttlMs = check.duration("ttlMs", options.ttlMs);
     const staleMs = check.duration("staleMs", options.staleMs);
     const ifVersion = check.version(options.ifVersion);
-    const conditions = (options.ifAbsent ? 1 : 0) + (options.ifPresent ? 1 : 0) + (ifVersion ? 1 : 0);
+    const [ifAbsent, ifPresent] = [
+      check.flag("ifAbsent", options.ifAbsent),
+      check.flag("ifPresent", options.ifPresent),
+    ];
+    const conditions = Number(ifAbsent) + Number(ifPresent) + (ifVersion ? 1 : 0);
     if (conditions > 1) throw check.invalid("condition", "one of ifAbsent, ifPresent and ifVersion", "several");
     if (!conditions && !options.tags) {
       return this.core.router.submit(key, { kind: "set", value, ttlMs, staleMs }, Effect.Idempotent, scope);
@@ -260,8 +304,8 @@ export class Cache<T = unknown> {
       ttlSeconds: ttlMs / 1000,
       staleSeconds: staleMs / 1000,
       tags: check.tags(options.tags),
-      ifAbsent: options.ifAbsent || undefined,
-      ifPresent: options.ifPresent || undefined,
+      ifAbsent: ifAbsent || undefined,
+      ifPresent: ifPresent || undefined,
       ifVersion,
     });
     const written = this.#execute("set", request, conditions ? Effect.Once : Effect.Idempotent, scope);
@@ -290,8 +334,8 @@ export class Cache<T = unknown> {
     return Number(response.removed);
   }
 
-  #lock(key: string, options: LockOptions, wait: boolean): Promise<Lock | undefined> {
-    return this.#call("lock", options, (scope) => {
+  #lock(key: string, options: LockOptions, surplus: [], wait: boolean): Promise<Lock | undefined> {
+    return this.#call("lock", FIELDS.lock, options, surplus, (scope) => {
       const ttlMs = check.duration("ttlMs", options.ttlMs ?? 30_000, 100, DAY_MS);
       return new Claim(this.core.router, this.core.closed, check.text("key", key), ttlMs).acquire(wait, scope);
     });
@@ -308,7 +352,8 @@ export class Client extends Cache implements AsyncDisposable {
    *
    * @param targets HOST:PORT of some nodes or of a load balancer, as an array or separated by commas.
    */
-  constructor(targets: string | readonly string[], options: ClientOptions = {}) {
+  constructor(targets: string | readonly string[], options: ClientOptions = {}, ...surplus: []) {
+    check.options(options, FIELDS.client, surplus);
     const settings = settingsOf(targets, options);
     const closed = new AbortController();
     const tracer = (options.tracerProvider ?? trace).getTracer("cacheservice");
@@ -345,11 +390,15 @@ export class Client extends Cache implements AsyncDisposable {
 
 function settingsOf(targets: string | readonly string[], options: ClientOptions): RouterSettings & ValueSettings {
   const { tls, token, compressAbove } = options;
-  const addresses = (typeof targets === "string" ? targets.split(",") : (targets ?? [])).map((each) => each.trim());
+  const listed = typeof targets === "string" ? targets.split(",") : Array.isArray(targets) ? targets : [];
+  const addresses = listed.map((each) => `${each}`.trim());
   if (!addresses.length || !addresses.every((address) => /^(dns:\/\/\/)?[^\s/]+:\d+$|^unix:./.test(address))) {
     throw check.invalid("targets", "one or more addresses of the form HOST:PORT", targets);
   }
   if (token !== undefined && !tls) throw check.invalid("tls", "given with a token", tls);
+  if (tls !== undefined) check.options(tls, FIELDS.tls);
+  const { onError = throttledWarnings() } = options;
+  if (typeof onError !== "function") throw check.invalid("onError", "a function", typeof onError);
   const pem = (text?: string | Buffer) => (text === undefined ? null : Buffer.from(text));
   return {
     targets: addresses,
@@ -363,7 +412,13 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
     compressAbove: compressAbove === undefined ? Infinity : check.uint32("compressAbove", compressAbove),
     maxValueBytes: check.uint32("maxValueBytes", options.maxValueBytes ?? 8 * MIB),
     maxPendingBytes: check.uint32("maxPendingBytes", options.maxPendingBytes ?? 256 * MIB),
-    onError: options.onError ?? throttledWarnings(),
+    onError(error) {
+      try {
+        onError(error);
+      } catch (failure) {
+        process.emitWarning(`onError has thrown: ${failure}`, "CacheServiceWarning");
+      }
+    },
   };
 }
 

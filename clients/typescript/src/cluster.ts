@@ -3,7 +3,7 @@ import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";
 import { CacheServiceClient } from "./generated/cacheservice/v1/cache.js";
 import { ClusterServiceClient, MemberState, type Topology } from "./generated/cacheservice/v1/cluster.js";
-import { Ring, ringMembers } from "./ring.js";
+import { prepareHash, Ring, ringMembers } from "./ring.js";
 
 const MIN_REFRESH_MS = 250;
 /** A member's address can change without a new ring epoch. */
@@ -14,6 +14,7 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.max_receive_message_length": 1024 * 1024 * 1024,
   "grpc.enable_retries": 0,
   "grpc.enable_channelz": 0,
+  "grpc.enable_http_proxy": 0, // https_proxy is meant for the internet.
   "grpc.service_config_disable_resolution": 1,
   "grpc.use_local_subchannel_pool": 1,
   "grpc.initial_reconnect_backoff_ms": 50,
@@ -42,6 +43,7 @@ export class Cluster {
   /** Connections to former members. They get no new calls, and are closed when idle. */
   readonly #departed = new Set<Connection>();
   #ring?: Ring;
+  #canHash = false;
   /** The addresses of the ring's members. */
   #members = new Set<string>();
   #topology?: Topology;
@@ -56,6 +58,10 @@ export class Cluster {
     private readonly listener: Listener,
   ) {
     for (const target of settings.targets) this.#connect(target);
+    void prepareHash().then((canHash) => {
+      this.#canHash = canHash;
+      if (canHash && this.#topology) this.#ring = new Ring(this.#topology);
+    });
   }
 
   get size(): number {
@@ -179,7 +185,8 @@ export class Cluster {
     const addresses = ringMembers(topology).map((member) => member.address);
     if (!addresses.length) return;
     const hasMoved = this.#ring?.members.some((member, index) => member.address !== addresses[index]);
-    if (hasMoved || topology.ringEpoch !== this.#topology?.ringEpoch) this.#ring = new Ring(topology);
+    if (this.#canHash && (hasMoved || topology.ringEpoch !== this.#topology?.ringEpoch))
+      this.#ring = new Ring(topology);
     this.#topology = topology;
     this.#members = new Set(addresses);
     // The targets stay, because the members' own addresses may be unreachable from here.

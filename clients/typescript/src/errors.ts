@@ -30,9 +30,14 @@ export class PermissionDeniedError extends CacheError {
   static override readonly reason = "PERMISSION_DENIED";
 }
 
-/** The key's state forbids the operation: NOT_A_COUNTER, COUNTER_OVERFLOW, WRONG_KIND or LOCK_LOST. */
+/** The key's state forbids the operation: NOT_A_COUNTER, COUNTER_OVERFLOW, WRONG_KIND, RECURSIVE_LOAD or LOCK_LOST. */
 export class FailedPreconditionError extends CacheError {
-  static override readonly reason = "FAILED_PRECONDITION";
+  static override readonly reason: string = "FAILED_PRECONDITION";
+}
+
+/** The cache has a value that the codec cannot read. `cause` is the codec's error. */
+export class UndecodableValueError extends FailedPreconditionError {
+  static override readonly reason = "UNDECODABLE_VALUE";
 }
 
 /** A limit on load, memory or size was reached, in a node or in the client: for example OVERLOADED. */

@@ -2,5 +2,17 @@ export { Client, type Cache, type Entry, type RateLimitResult } from "./client.j
 export * from "./errors.js";
 export type { LoadContext, Loader } from "./loads.js";
 export type { Lock } from "./lock.js";
-export type * from "./options.js";
-export { bytes, json, text, type Codec } from "./values.js";
+export type {
+  CallOptions,
+  ClientOptions,
+  DeleteOptions,
+  IncrementOptions,
+  InvalidateOptions,
+  LoadOptions,
+  LockOptions,
+  RateLimitOptions,
+  SetOptions,
+  TlsOptions,
+  WriteOptions,
+} from "./options.js";
+export { bytes, json, protobuf, text, type Codec, type MessageType } from "./values.js";

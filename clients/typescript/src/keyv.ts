@@ -1,6 +1,8 @@
+import { createHash } from "node:crypto";
 import { EventEmitter } from "node:events";
+import * as check from "./checks.js";
 import { Client, type Cache } from "./client.js";
-import type { ClientOptions } from "./options.js";
+import { FIELDS, type ClientOptions } from "./options.js";
 import { text } from "./values.js";
 
 export interface KeyvStoreOptions extends ClientOptions {
@@ -20,8 +22,10 @@ export class KeyvStore extends EventEmitter {
   /** Takes a client, or the targets for a new one. `disconnect` closes only a client that the store has created. */
   constructor(client: Client | string | readonly string[], options: KeyvStoreOptions = {}) {
     super();
-    this.#cache = (client instanceof Client ? client : (this.#ownClient = new Client(client, options))).typed(text);
-    this.#prefix = options.prefix ?? "keyv:";
+    check.options(options, ["prefix", ...(client instanceof Client ? [] : FIELDS.client)]);
+    const { prefix = "keyv:", ...others } = options;
+    this.#prefix = prefix;
+    this.#cache = (client instanceof Client ? client : (this.#ownClient = new Client(client, others))).typed(text);
   }
 
   get<Value>(key: string): Promise<Value | undefined> {
@@ -55,8 +59,15 @@ export class KeyvStore extends EventEmitter {
     await this.#ownClient?.close();
   }
 
-  /** Adds the namespace, because Keyv's own prefix is optional, and the one of "a" also matches "a:b". */
+  /**
+   * Adds the namespace, because Keyv's own prefix is optional, and the one of "a" also matches "a:b".
+   * Keyv takes any string, such as a URL or a query, so one that the nodes would refuse is replaced by its hash.
+   */
   #key(key: string): string {
-    return `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}:${key}`;
+    const start = `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}:`;
+    const whole = start + key;
+    if (whole.isWellFormed() && Buffer.byteLength(whole) <= check.MAX_KEY_BYTES && whole[start.length] !== "#")
+      return whole;
+    return `${start}#${createHash("sha256").update(whole, "utf16le").digest("hex")}`;
   }
 }

@@ -1,11 +1,18 @@
 // Read-through with leases (Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013).
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { performance } from "node:perf_hooks";
 import { inspect } from "node:util";
-import { abortable, backoff, onAbort, sleep } from "./abort.js";
+import { abortable, backoff, onAbort, sleep, within } from "./abort.js";
 import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
 import { invalid } from "./checks.js";
-import { DeadlineExceededError, LoadFailedError, UnavailableError, type CacheError } from "./errors.js";
+import {
+  DeadlineExceededError,
+  FailedPreconditionError,
+  LoadFailedError,
+  UnavailableError,
+  type CacheError,
+} from "./errors.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import type { Router } from "./router.js";
 import { isOutage } from "./status.js";
@@ -18,15 +25,17 @@ const MAX_POLL_PAUSE_MS = 500;
 /** The longest delay after another caller's failed load that a new caller waits out: the delay after one failure. */
 const MAX_RETRY_DELAY_MS = 250;
 const MAX_THROTTLED_MS = 10_000;
-/** With this many loads in progress, stale values are returned without a refresh. */
+/** The longest wait of a loader for another load, which may be waiting for it in turn. It then loads that value too. */
+const MAX_NESTED_WAIT_MS = 10_000;
+/** With this many loads in progress, stale values are not refreshed in the background. */
 const MAX_LOADS_FOR_REFRESH = 1000;
 /** A quarter of a short lease. Faster loads send no renewal. */
 const FIRST_RENEWAL_MS = 250;
 const MAX_ERROR_BYTES = 1024;
 
 /**
- * Loads a value from its origin; null or undefined means that there is none. Other callers may depend on the load,
- * so the signal is not the caller's: it aborts after `loadTimeoutMs`, or when the client closes.
+ * Loads a value from its origin; null or undefined means that there is none. The signal aborts with the caller's,
+ * after `loadTimeoutMs`, or when the client closes. The loader should then stop, and its result is discarded.
  */
 export type Loader<T> = (
   signal: AbortSignal,
@@ -51,6 +60,7 @@ export interface Job<T> {
   entry: Pick<pb.SetRequest, "ttlSeconds" | "staleSeconds" | "staleIfErrorSeconds" | "tags">;
   absentTtlSeconds: number;
   loadTimeoutMs: number;
+  background: boolean;
 }
 
 /** A result that several callers share. */
@@ -68,6 +78,9 @@ export class Loads {
   readonly #latest = new Map<string, Promise<Shared>>();
   readonly #running = new Set<Promise<Shared>>();
   readonly #polls = new Map<string, Promise<Shared | undefined>>();
+  /** The loads within whose loaders the present code runs, as far as they are in `#calling`. */
+  readonly #enclosing = new AsyncLocalStorage<Job<unknown>[]>();
+  readonly #calling = new Set<Job<unknown>>();
   #throttledUntil = 0;
 
   constructor(
@@ -81,18 +94,20 @@ export class Loads {
   async get<T>(job: Job<T>): Promise<T | undefined> {
     const { key, values, scope } = job;
     const began = performance.now();
+    const enclosing = this.#enclosingJobs();
+    if (enclosing.some((each) => each.key === key)) {
+      throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
+    }
+    const waitUntil = enclosing.length ? began + MAX_NESTED_WAIT_MS : Infinity;
     let hasRemoved = false;
     let read = await this.#read(job); // Undefined while the cache cannot be used.
     for (let round = 0; ; round++) {
       const lease = read && claim(read);
-      const value = values.decode(read?.data);
+      const value = values.tryDecode(read?.data);
       if (read?.found && (value !== undefined || !read.data)) {
-        if (lease) this.#refresh(job, lease);
-        return value;
+        return lease ? this.#refresh(job, lease, value) : value;
       }
-      if (lease || (!read && !this.#latest.has(key))) {
-        return values.decode((await abortable(this.#start(job, lease), scope.signal)).data);
-      }
+      if (lease || (!read && !this.#latest.has(key))) return this.#lead(job, lease);
       if (read?.found) {
         // If the value is undecodable again, its writer is still active: load without the cache.
         if (!hasRemoved) await this.#removeUndecodable(job);
@@ -104,7 +119,12 @@ export class Loads {
         read = await this.#read(job);
       } else {
         if (read?.failure && performance.now() > began + MAX_THROTTLED_MS) throw loadFailed(read.failure);
-        const shared = await abortable(this.#latest.get(key) ?? this.#poll(job, round), scope.signal);
+        const ended = abortable(this.#latest.get(key) ?? this.#poll(job, round), scope.signal);
+        if (!(await within(ended, waitUntil - performance.now()))) {
+          this.#refuseIfThrottled();
+          return this.#lead(job, undefined);
+        }
+        const shared = await ended;
         read = read && shared?.found && shared.asOf < began ? await this.#read(job) : shared;
       }
     }
@@ -122,11 +142,7 @@ export class Loads {
   };
 
   #read({ key, scope }: Job<unknown>): Promise<LeasedRead | undefined> {
-    scope.signal?.throwIfAborted();
-    const { outage } = this.router;
-    const read = outage
-      ? Promise.reject(outage)
-      : this.router.submit<LeasedRead>(key, { kind: "lease" }, Effect.None, scope);
+    const read = this.router.submit<LeasedRead>(key, { kind: "lease" }, Effect.None, scope);
     return read.then(this.#noteThrottling, this.#bypass);
   }
 
@@ -139,9 +155,17 @@ export class Loads {
   readonly #bypass = (cause: unknown): undefined => {
     this.closed.throwIfAborted();
     if (!isOutage(cause)) throw cause;
-    if (performance.now() < this.#throttledUntil) throw new LoadFailedError("loads are throttled", { cause });
+    this.#refuseIfThrottled(cause);
     this.onError(new UnavailableError(`loading without the cache: ${cause.message}`, { cause }));
   };
+
+  #refuseIfThrottled(cause?: unknown): void {
+    if (performance.now() < this.#throttledUntil) throw new LoadFailedError("loads are throttled", { cause });
+  }
+
+  #enclosingJobs(): Job<unknown>[] {
+    return this.#enclosing.getStore()?.filter((job) => this.#calling.has(job)) ?? [];
+  }
 
   /** Waits a while for another process's load. */
   #poll({ key, scope: { traceparent } }: Job<unknown>, round: number): Promise<Shared | undefined> {
@@ -184,7 +208,7 @@ export class Loads {
   async #removeUndecodable({ key, values, scope }: Job<unknown>): Promise<void> {
     try {
       const { get } = await this.router.operation(key, { get: pb.GetRequest.create({ key }) }, Effect.None, scope);
-      if (!get || !hasValue(get.outcome) || values.decode(get.value) !== undefined) return;
+      if (!get || !hasValue(get.outcome) || values.tryDecode(get.value) !== undefined) return;
       const request = pb.DeleteRequest.create({ key, ifVersion: get.version });
       await this.router.operation(key, { delete: request }, Effect.Once, scope);
     } catch (error) {
@@ -192,9 +216,26 @@ export class Loads {
     }
   }
 
-  #refresh<T>(job: Job<T>, lease: Lease): void {
-    if (this.#running.size >= MAX_LOADS_FOR_REFRESH) return this.router.onUnwantedLease(job.key, lease.token);
-    this.#start(job, lease).catch((cause) => this.#report("a refresh failed", cause));
+  /** Returns a new value if this caller can load one in time, and otherwise the cached one. */
+  async #refresh<T>(job: Job<T>, lease: Lease, cached: T | undefined): Promise<T | undefined> {
+    const report = (cause: unknown) => this.#report("a refresh failed", cause);
+    if (job.background) {
+      if (this.#running.size < MAX_LOADS_FOR_REFRESH) this.#start(job, lease).catch(report);
+      else this.router.onUnwantedLease(job.key, lease.token);
+      return cached;
+    }
+    try {
+      return await this.#lead(job, lease);
+    } catch (cause) {
+      const { signal } = job.scope;
+      if (signal?.aborted && signal.reason?.name !== "TimeoutError") throw signal.reason;
+      report(cause);
+      return cached;
+    }
+  }
+
+  async #lead<T>(job: Job<T>, lease: Lease | undefined): Promise<T | undefined> {
+    return job.values.decode((await abortable(this.#start(job, lease), job.scope.signal)).data);
   }
 
   #start<T>(job: Job<T>, lease: Lease | undefined): Promise<Shared> {
@@ -237,21 +278,28 @@ export class Loads {
     return { found: true, data, asOf: lease ? await this.#fill(job, lease, data, began) : began };
   }
 
-  async #callLoader<T>({ loader, values, loadTimeoutMs }: Job<T>, context: LoadContext): Promise<Buffer | undefined> {
-    this.closed.throwIfAborted();
+  async #callLoader<T>(job: Job<T>, context: LoadContext): Promise<Buffer | undefined> {
+    const { loader, values, loadTimeoutMs } = job;
     const controller = new AbortController();
-    const unsubscribe = onAbort(this.closed, () => controller.abort(this.closed.reason));
+    const { signal } = controller;
+    const causes = job.scope.signal && !job.background ? [this.closed, job.scope.signal] : [this.closed];
+    const subscriptions = causes.map((cause) => onAbort(cause, () => controller.abort(cause.reason)));
     const expire = () => controller.abort(new DeadlineExceededError(`the loader took over ${loadTimeoutMs} ms`));
     const timer = setTimeout(expire, loadTimeoutMs);
+    const jobs = [...this.#enclosingJobs(), job];
+    this.#calling.add(job);
     try {
-      const value = await abortable(Promise.resolve(loader(controller.signal, context)), controller.signal);
+      signal.throwIfAborted();
+      const value = await abortable(Promise.resolve(this.#enclosing.run(jobs, loader, signal, context)), signal);
       if (value === undefined || value === null) return undefined;
       const data = values.encode(value);
-      if (values.decode(data) === undefined) throw invalid("value", "decodable by the codec", "an undecodable one");
+      if (values.tryDecode(data) === undefined) throw invalid("value", "one that the codec can read back", "another");
       return data;
     } finally {
       clearTimeout(timer);
-      unsubscribe();
+      for (const unsubscribe of subscriptions) unsubscribe();
+      this.#calling.delete(job);
+      if (!this.#calling.size) this.#enclosing.disable(); // Before Node.js 24, it slows down all promises.
     }
   }
 
@@ -264,6 +312,7 @@ export class Loads {
       : { absent: true, ttlSeconds: job.absentTtlSeconds, tags: entry.tags };
     const set = pb.SetRequest.create({ key, leaseToken: lease.token, ...fields });
     try {
+      if (value) job.values.bounded(value);
       const result = await this.router.operation(key, { set }, Effect.Idempotent, {
         traceparent: job.scope.traceparent,
       });
@@ -281,12 +330,13 @@ export class Loads {
     const asOf = performance.now();
     // The loader may have failed only because its caller is gone. The next caller then loads.
     const isAbandoned = scope.signal?.aborted || this.closed.aborted;
-    if (lease) {
-      const release = { key, leaseToken: lease.token, error: isAbandoned ? "" : describe(error) };
+    if (lease && isAbandoned) this.router.onUnwantedLease(key, lease.token);
+    else if (lease) {
+      const release = { key, leaseToken: lease.token, error: describe(error) };
       const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
       const fallback = result?.release?.fallback;
       const read = fallback && leasedRead(fallback.outcome, fallback.value);
-      if (read?.found && (!read.data || values.decode(read.data) !== undefined)) {
+      if (read?.found && (!read.data || values.tryDecode(read.data) !== undefined)) {
         this.#report("serving a stale value, because its loader failed", error);
         return { ...read, asOf };
       }

@@ -16,8 +16,8 @@ export interface ClientOptions {
   /** The memory for calls in progress, by default 256 MiB. Further calls fail with the reason OVERLOADED. */
   maxPendingBytes?: number;
   /**
-   * Gets the errors that reach no caller: a load without the cache, a failed refresh, an undecodable value.
-   * It must not throw. By default, one error of each reason per minute becomes a process warning.
+   * Gets the errors that reach no caller: a load without the cache, a failed refresh, a replaced value.
+   * By default, one error of each reason per minute becomes a process warning.
    */
   onError?: (error: CacheError) => void;
   /** The source of spans; by default OpenTelemetry's global provider. */
@@ -55,7 +55,7 @@ export interface InvalidateOptions extends CallOptions {
 export interface WriteOptions extends CallOptions {
   /** How long the entry is fresh. 0 or absent means the namespace's default, or else no expiry. */
   ttlMs?: number;
-  /** How long the entry is still served after `ttlMs`, while `getOrLoad` refreshes it in the background. */
+  /** How long the entry is still served after `ttlMs`, while one caller of `getOrLoad` refreshes it. */
   staleMs?: number;
   /** Labels for `invalidateTag`: at most 16, each of 1 to 128 bytes. */
   tags?: readonly string[];
@@ -88,6 +88,11 @@ export interface LoadOptions extends WriteOptions {
   absentTtlMs?: number;
   /** The time after which this caller's loader counts as failed: 1 ms to a day, by default five minutes. */
   loadTimeoutMs?: number;
+  /**
+   * Lets the loader outlive this call. No caller then waits for a refresh, and a load goes on if `signal` aborts.
+   * The loader must use nothing that belongs to the request, such as its transaction.
+   */
+  background?: boolean;
 }
 
 export interface LockOptions extends CallOptions {
@@ -104,3 +109,34 @@ export interface RateLimitOptions extends CallOptions {
   /** The tokens to take, at most `burst`; by default 1. */
   cost?: number;
 }
+
+function names<T>(...given: (keyof T & string)[]): readonly string[] {
+  return given;
+}
+
+const WRITE = ["signal", "ttlMs", "staleMs", "tags"] as const;
+
+/** The fields of each interface above. Others are refused. */
+export const FIELDS = {
+  client: names<ClientOptions>(
+    "timeoutMs",
+    "tls",
+    "token",
+    "compressAbove",
+    "maxValueBytes",
+    "maxPendingBytes",
+    "onError",
+    "tracerProvider",
+    "channelOptions",
+  ),
+  tls: names<TlsOptions>("ca", "cert", "key", "serverName"),
+  call: names<CallOptions>("signal"),
+  invalidate: names<InvalidateOptions>("signal", "overMs"),
+  write: names<WriteOptions>(...WRITE),
+  set: names<SetOptions>(...WRITE, "ifAbsent", "ifPresent", "ifVersion"),
+  delete: names<DeleteOptions>("signal", "ifVersion"),
+  increment: names<IncrementOptions>("signal", "initial", "ttlMs"),
+  load: names<LoadOptions>(...WRITE, "staleIfErrorMs", "absentTtlMs", "loadTimeoutMs", "background"),
+  lock: names<LockOptions>("signal", "ttlMs"),
+  rateLimit: names<RateLimitOptions>("signal", "limit", "periodMs", "burst", "cost"),
+};

@@ -1,14 +1,25 @@
-import { xxh3 } from "@node-rs/xxhash";
+import { createXXHash3, type IHasher } from "hash-wasm";
 import { MemberPhase, MemberState, type Member, type Topology } from "./generated/cacheservice/v1/cluster.js";
 
 const STATES = [MemberState.ALIVE, MemberState.WARMING, MemberState.SUSPECT];
 const PHASES = [MemberPhase.WARMING, MemberPhase.SERVING];
 
+let hasher: IHasher | undefined;
+
+/** Resolves to whether a ring can be built. Without WebAssembly it cannot, and the nodes forward the calls. */
+export async function prepareHash(): Promise<boolean> {
+  return (hasher ??= await createXXHash3().catch(() => undefined)) !== undefined;
+}
+
+function hash(text: string): bigint {
+  return BigInt(`0x${hasher!.init().update(text).digest()}`);
+}
+
 /** Returns the key's position on the ring: the hash of its first non-empty {tag}, or else of the whole key. */
 export function position(key: string): bigint {
   const opening = key.indexOf("{");
   const closing = opening < 0 ? -1 : key.indexOf("}", opening);
-  return xxh3.xxh64(closing > opening + 1 ? key.slice(opening + 1, closing) : key);
+  return hash(closing > opening + 1 ? key.slice(opening + 1, closing) : key);
 }
 
 /** Consistent hashing with virtual nodes (Karger et al., STOC 1997), as the nodes compute it. */
@@ -21,7 +32,7 @@ export class Ring {
     this.members = ringMembers(topology);
     const points = this.members.flatMap((member) =>
       Array.from({ length: member.weight * (member.virtualNodes || topology.virtualNodes) }, (_, index) => ({
-        token: xxh3.xxh64(`${member.nodeId}#${index}`),
+        token: hash(`${member.nodeId}#${index}`),
         member,
       })),
     );
@@ -33,11 +44,11 @@ export class Ring {
   /** Returns the member with the first token after the key's position. */
   primary(key: string): Member | undefined {
     if (this.members.length < 2) return this.members[0];
-    const hash = position(key);
+    const wanted = position(key);
     let low = 0;
     for (let high = this.#tokens.length; low < high;) {
       const middle = (low + high) >>> 1;
-      if (this.#tokens[middle] > hash) high = middle;
+      if (this.#tokens[middle] > wanted) high = middle;
       else low = middle + 1;
     }
     return this.#owners[low % this.#owners.length];

@@ -8,7 +8,7 @@ import type { Connection, Listener } from "./connection.js";
 import * as errors from "./errors.js";
 import type * as pb from "./generated/cacheservice/v1/cache.js";
 import { Repeat, Repeats } from "./repeats.js";
-import { isOutage, RETRYABLE } from "./status.js";
+import { INCONCLUSIVE, isOutage, RETRYABLE } from "./status.js";
 
 /** The interval at which deadlines are checked while there are calls. It saves a timer for each call. */
 const CHECK_MS = 20;
@@ -21,14 +21,16 @@ export interface RouterSettings extends ClusterSettings {
 /** Sends each call to its key's primary, and fails over to other nodes until the call's deadline. */
 export class Router implements Listener {
   readonly cluster: Cluster;
-  /** The error of a call that no node has answered. It is cleared when any node responds. */
-  outage?: errors.CacheError;
   /** Learns of each write and invalidation when it begins, even if it then fails. */
   onWrite?: (key: string, effect: Effect) => void;
   readonly #abandoned = new AbandonedWrites();
   readonly #repeats: Repeats;
   /** Calls that wait for a connection, an abandoned write, or their next round. */
   readonly #waiting: Call[] = [];
+  /** Set once no node has answered a call in time, and until any node responds. Meanwhile, calls fail at once. */
+  #outage?: errors.CacheError;
+  /** A cancelled call that is watched until its deadline, or impatient callers would never notice an outage. */
+  #witness?: Call;
   #pendingBytes = 0;
   #checking?: NodeJS.Timeout;
   #nextCheck?: NodeJS.Immediate;
@@ -48,6 +50,9 @@ export class Router implements Listener {
       signal?.throwIfAborted();
       const isClosed = operation?.release ? !this.cluster.size : this.#onDrained;
       if (isClosed) throw new errors.UnavailableError("the client is closed");
+      if (this.#outage && !this.cluster.isDown) {
+        throw new errors.UnavailableError(`no node responds: ${this.#outage.message}`, { cause: this.#outage });
+      }
       const { timeoutMs, maxPendingBytes } = this.settings;
       const now = performance.now();
       const call = new Call(key, request, effect, now + timeoutMs, traceparent, resolve, reject, isRenewal);
@@ -57,7 +62,7 @@ export class Router implements Listener {
       }
       call.isDryRun = effect === Effect.Invalidation && this.cluster.mayProtect(key);
       this.#pendingBytes += call.bytes;
-      if (signal) call.unsubscribe = onAbort(signal, () => this.#reject(call, signal.reason));
+      if (signal) call.unsubscribe = onAbort(signal, () => this.#cancel(call, signal.reason));
       this.#checking ??= setInterval(this.#scheduleCheck, CHECK_MS);
       this.#route(call, now);
     }) as Promise<T>;
@@ -86,14 +91,14 @@ export class Router implements Listener {
 
   onStateChange(connection: Connection): void {
     const now = performance.now();
-    if (connection.isOpen) this.outage = undefined;
+    if (connection.isOpen) this.#outage = undefined;
     const mayBeNewCluster = connection.error?.reason === "NOT_READY" && this.cluster.mayReplaceCluster(connection);
     if (connection.isOpen || (connection.isDown && mayBeNewCluster)) this.cluster.refresh(connection, now);
     this.#routeWaiting(now);
   }
 
   onResponse(connection: Connection, ringEpoch: bigint, now: number): void {
-    this.outage = undefined;
+    this.#outage = undefined;
     this.cluster.refresh(connection, now, ringEpoch);
   }
 
@@ -119,6 +124,7 @@ export class Router implements Listener {
       call.maybeExecuted ||= call.effect === Effect.Idempotent;
     }
     if (isOutage(error)) call.error = error;
+    if (isOutage(error) && !isResend && !INCONCLUSIVE.has(error.reason)) call.refusal = error;
     // Until it expires, a lost attempt could choose a higher version than the retry.
     if (call.mayHaveFence && this.cluster.mayProtect(call.key)) call.pausedUntil = call.lostUntil;
     this.#route(call, performance.now());
@@ -135,7 +141,7 @@ export class Router implements Listener {
 
   #route(call: Call, now: number): void {
     if (call.isSettled) return;
-    if (now >= call.deadline) return this.#timeOut(call);
+    if (now >= call.deadline) return this.#fail(call, this.#noteTimeout(call));
     if (now >= call.pausedUntil && (call.firstBatch || call.isRenewal || !this.#abandoned.blocks(call))) {
       const connection = this.cluster.choose(call.key, call.tried, now);
       if (connection) {
@@ -165,18 +171,31 @@ export class Router implements Listener {
     this.#repeats.start(due);
     this.#abandoned.expire(due);
     this.#routeWaiting(performance.now());
-    if (this.#pendingBytes || !this.#abandoned.isEmpty) return;
+    if (this.#witness && due >= this.#witness.deadline) {
+      this.#noteTimeout(this.#witness);
+      this.#witness = undefined;
+    }
+    if (this.#pendingBytes || this.#witness || !this.#abandoned.isEmpty) return;
     clearInterval(this.#checking);
     this.#checking = undefined;
   };
 
-  #timeOut(call: Call): void {
+  #cancel(call: Call, reason: unknown): void {
+    this.#witness ??= call;
+    this.#reject(call, reason);
+  }
+
+  /** Returns the error of a call whose deadline has passed. */
+  #noteTimeout(call: Call): errors.CacheError {
+    const { connections } = this.cluster;
+    const isSilent = !connections.some((each) => each.isResponsive);
+    const cause = isSilent ? connections.find((each) => each.error && !each.isOpen)?.error : undefined;
     const isHeldBack = !this.#repeats.isEmpty && this.#abandoned.blocks(call);
-    const why = isHeldBack ? ", because an invalidation of unknown outcome must be repeated first" : "";
-    const message = `the call could not be sent within ${this.settings.timeoutMs} ms${why}`;
-    const error = call.error ?? new errors.DeadlineExceededError(message);
-    if (!this.cluster.connections.some((each) => each.isResponsive)) this.outage = error;
-    this.#fail(call, error);
+    const why = isHeldBack ? "an invalidation of unknown outcome must be repeated first" : cause?.message;
+    const message = `no node has served the call within ${this.settings.timeoutMs} ms${why ? `: ${why}` : ""}`;
+    const error = call.refusal ?? call.error ?? new errors.DeadlineExceededError(message, { cause });
+    if (isSilent) this.#outage = error;
+    return error;
   }
 
   #fail(call: Call, cause: errors.CacheError): void {

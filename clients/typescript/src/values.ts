@@ -1,9 +1,12 @@
 import { isUtf8 } from "node:buffer";
+import { isUint8Array } from "node:util/types";
 import { deflateSync, inflateSync, type Inflate } from "node:zlib";
+import { fromBinary, toBinary, type DescMessage, type MessageShape } from "@bufbuild/protobuf";
 import { invalid } from "./checks.js";
-import { FailedPreconditionError, type CacheError } from "./errors.js";
+import { UndecodableValueError, type CacheError } from "./errors.js";
+import { parse, stringify } from "./json.js";
 
-/** Converts values to bytes and back. If `decode` throws, the entry counts as a miss. */
+/** Converts values to bytes and back. If `decode` throws, reads reject, and `getOrLoad` loads the value again. */
 export interface Codec<T> {
   /** The client keeps the result until the call has ended, so it must not change meanwhile. */
   encode(value: T): Buffer;
@@ -12,11 +15,20 @@ export interface Codec<T> {
 }
 
 /** Stores bytes as they are. */
-export const bytes: Codec<Buffer> = { encode: (value) => Buffer.from(value), decode: (data) => Buffer.from(data) };
+export const bytes: Codec<Buffer> = {
+  encode(value) {
+    if (!isUint8Array(value)) throw new TypeError(`${typeof value} is no Buffer`);
+    return Buffer.from(value);
+  },
+  decode: (data) => Buffer.from(data),
+};
 
 /** Stores strings as UTF-8. */
 export const text: Codec<string> = {
-  encode: (value) => Buffer.from(value),
+  encode(value) {
+    if (typeof value !== "string" || !value.isWellFormed()) throw new TypeError("the value is no well-formed string");
+    return Buffer.from(value);
+  },
   decode(data) {
     const decoded = data.toString();
     if (decoded.includes("\ufffd") && !isUtf8(data)) throw new TypeError("the value is not UTF-8");
@@ -24,11 +36,42 @@ export const text: Codec<string> = {
   },
 };
 
-/** Stores JSON. `validate` checks each value that is read, and throws if it is wrong, like Zod's `parse`. */
+/**
+ * Stores JSON. `validate` checks each value that is read, and throws if it is wrong, like Zod's `parse`.
+ *
+ * A value with `toJSON`, such as a Date, comes back as its JSON. Others that would change are refused: a Set, a Map,
+ * other class instances, a bigint, NaN. Stored integers that a number would round cannot be decoded.
+ */
 export function json<T = unknown>(validate: (value: unknown) => T = (value) => value as T): Codec<T> {
+  if (typeof validate !== "function") throw invalid("validate", "a function, such as schema.parse", typeof validate);
   return {
-    encode: (value) => Buffer.from(JSON.stringify(value)),
-    decode: (data) => validate(JSON.parse(text.decode(data))),
+    encode: (value) => Buffer.from(stringify(value)),
+    decode: (data) => validate(parse(text.decode(data))),
+  };
+}
+
+/** A message type of ts-proto or protobuf.js. */
+export interface MessageType<T> {
+  encode(message: T): { finish(): Uint8Array };
+  decode(data: Uint8Array): T;
+}
+
+/** Stores messages in protobuf's binary format. Takes a schema of protobuf-es, or a type of ts-proto or protobuf.js. */
+export function protobuf<S extends DescMessage>(schema: S): Codec<MessageShape<S>>;
+export function protobuf<T>(type: MessageType<T>): Codec<T>;
+export function protobuf(type: DescMessage | MessageType<any>): Codec<any> {
+  if (typeof (type as MessageType<unknown>)?.decode === "function") {
+    const coder = type as MessageType<unknown>;
+    return {
+      encode: (message) => Buffer.from(coder.encode(message).finish()),
+      decode: (data) => coder.decode(Buffer.from(data)),
+    };
+  }
+  const schema = type as DescMessage;
+  if (schema?.kind !== "message") throw invalid("type", "a message's schema or generated type", typeof type);
+  return {
+    encode: (message) => Buffer.from(toBinary(schema, message)),
+    decode: (data) => fromBinary(schema, new Uint8Array(data)),
   };
 }
 
@@ -71,30 +114,46 @@ export class Values<T> {
   constructor(
     private readonly codec: Codec<T>,
     private readonly settings: ValueSettings,
-  ) {}
+  ) {
+    if (typeof codec?.encode !== "function" || typeof codec.decode !== "function") {
+      throw invalid("codec", "an object with encode and decode, such as json()", typeof codec);
+    }
+  }
 
   encode(value: T): Buffer {
-    const { compressAbove, maxValueBytes } = this.settings;
     let data;
     try {
       data = this.codec.encode(value);
     } catch (cause) {
-      throw Object.assign(invalid("value", "a value that the codec can encode", cause), { cause });
+      throw Object.assign(invalid("value", "one that the codec keeps as it is", cause), { cause });
     }
     if (!Buffer.isBuffer(data)) throw invalid("value", "encoded to a Buffer", typeof data);
-    data = compress(data, compressAbove);
+    return compress(data, this.settings.compressAbove);
+  }
+
+  /** Returns the data if the nodes take it. */
+  bounded(data: Buffer): Buffer {
+    const { maxValueBytes } = this.settings;
     if (data.length > maxValueBytes) throw invalid("value", `at most ${maxValueBytes} bytes`, data.length);
     return data;
   }
 
-  /** Returns undefined if there is no data, or if it cannot be decoded. */
+  /** Returns undefined if there is no data. Throws an UndecodableValueError. */
   readonly decode = (data: Buffer | undefined): T | undefined => {
     try {
       return data && this.codec.decode(decompress(data));
     } catch (cause) {
-      const message = "a value cannot be decoded, and counts as a miss";
-      this.settings.onError(new FailedPreconditionError(message, { reason: "UNDECODABLE_VALUE", cause }));
-      return undefined;
+      throw new UndecodableValueError(`the value cannot be decoded: ${cause}`, { cause });
     }
   };
+
+  /** For a caller that can load the value again: reports an error, and returns undefined. */
+  tryDecode(data: Buffer | undefined): T | undefined {
+    try {
+      return this.decode(data);
+    } catch (error) {
+      this.settings.onError(error as CacheError);
+      return undefined;
+    }
+  }
 }

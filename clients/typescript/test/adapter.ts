@@ -2,7 +2,8 @@
 
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
-import { CacheError, Client, type Lock } from "../src/index.js";
+import { Attempt } from "../src/generated/cacheservice/v1/collections.js";
+import { CacheError, Client, protobuf, type Lock } from "../src/index.js";
 
 type Message = Record<string, any>;
 
@@ -15,18 +16,20 @@ function write(message: Message): void {
   process.stdout.write(`${JSON.stringify(message, (_, value) => (typeof value === "bigint" ? `${value}` : value))}\n`);
 }
 
-async function load(id: number, recentlyChanged: boolean): Promise<unknown> {
+async function load(id: number, signal: AbortSignal, recentlyChanged: boolean): Promise<unknown> {
   write({ id, event: "load", recently_changed: recentlyChanged });
-  const { value, error } = await new Promise<Message>((resolve) => loaders.set(id, resolve));
+  signal.addEventListener("abort", () => write({ id, event: "stop" }));
+  const { value, error, nested } = await new Promise<Message>((resolve) => loaders.set(id, resolve));
   loaders.delete(id);
   if (error) throw new CacheError(error, { reason: "LOADER_ERROR" });
-  return value;
+  return nested ? cache.getOrLoad(nested, () => value, { signal }) : value;
 }
 
 async function execute(request: Message, signal: AbortSignal): Promise<unknown> {
   const { key } = request;
-  const options = {
-    signal,
+  const given = {
+    signal: request.deadline_ms ? AbortSignal.timeout(request.deadline_ms) : signal,
+    background: request.background,
     ttlMs: request.ttl_ms,
     staleMs: request.stale_ms,
     staleIfErrorMs: request.stale_if_error_ms,
@@ -37,6 +40,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
     ifPresent: request.if_present,
     ifVersion: request.if_version && BigInt(request.if_version),
   };
+  const options: Message = Object.fromEntries(Object.entries(given).filter(([, value]) => value !== undefined));
   switch (request.op) {
     case "open":
       cache = new Client(request.targets, {
@@ -55,7 +59,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
     case "delete":
       return cache.delete(key, options);
     case "touch":
-      return cache.touch(key, request.ttl_ms, options);
+      return cache.touch(key, request.ttl_ms, { signal });
     case "increment":
       return cache.increment(key, BigInt(request.delta), options);
     case "get_many":
@@ -83,8 +87,18 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
     }
     case "unlock":
       return locks.get(key)!.release();
+    case "lookup": {
+      const entry = await cache.getEntry(key);
+      return entry ? "hit" : entry === null ? "absent" : "miss";
+    }
+    case "copy": {
+      const view = request.message ? cache.typed<unknown>(protobuf(Attempt)) : cache;
+      return void (await view.set(request.to, await view.get(key)));
+    }
+    case "mistaken_set":
+      return cache.set(key, 1, 60_000 as never);
     case "get_or_load":
-      return cache.getOrLoad(key, (_, { recentlyChanged }) => load(request.id, recentlyChanged), options);
+      return cache.getOrLoad(key, (stop, { recentlyChanged }) => load(request.id, stop, recentlyChanged), options);
     case "loaded":
       return loaders.get(request.call)?.(request);
     case "cancel":

@@ -2,6 +2,8 @@
 
 import { randomUUID } from "node:crypto";
 import { getEventListeners, once } from "node:events";
+import { create } from "@bufbuild/protobuf";
+import { TimestampSchema } from "@bufbuild/protobuf/wkt";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
 import { beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { AbandonedWrites } from "../src/abandoned.js";
@@ -14,7 +16,9 @@ import {
   DeadlineExceededError,
   FailedPreconditionError,
   json,
+  protobuf,
   UnavailableError,
+  UndecodableValueError,
   type ClientOptions,
 } from "../src/index.js";
 import { TARGET, timeoutMs } from "./cluster.js";
@@ -38,6 +42,9 @@ test("a bad argument rejects its own call, and names the field", async () => {
     ifVersion: cache.delete(key, { ifVersion: -1n }),
     condition: cache.set(key, 1, { ifAbsent: true, ifPresent: true }),
     delta: cache.increment(key, 0.5),
+    entries: cache.setMany({ a: 1 } as never),
+    signal: cache.get(key, { signal: 500 as never }),
+    ifAbsent: cache.set(key, 1, { ifAbsent: "false" as never }),
     limit: cache.rateLimit(key, { limit: -1, periodMs: 1 }),
   };
   const good = cache.increment(key);
@@ -47,19 +54,87 @@ test("a bad argument rejects its own call, and names the field", async () => {
   expect(await good).toBe(1);
 });
 
+test("arguments in the manner of other clients are refused", async () => {
+  const cache: any = connect();
+  for (const call of [
+    () => cache.set(key, 1, 60_000),
+    () => cache.set(key, 1, "EX", 60),
+    () => cache.set(key, 1, { ttl: 60 }),
+    () => cache.set(key, 1, {}, () => {}),
+    () => cache.set(key, 1, null),
+    () => cache.setMany([[key, 1]], { ifAbsent: true }),
+    () => cache.getOrLoad(key, () => 1, { ttl: 60 }),
+    () => cache.delete(key, "other"),
+    () => cache.touch(key),
+    () => cache.rateLimit(key),
+    () => cache.lock(key, 5000),
+  ]) {
+    await expect(call(), `${call}`).rejects.toMatchObject({ name: "InvalidArgumentError" });
+  }
+  expect(await cache.get(key)).toBeUndefined();
+});
+
+test.each([
+  { blocked: new Set(["eve"]) },
+  new Map([["tea", 350]]),
+  [2n ** 60n],
+  { ratio: NaN },
+  [undefined],
+  { forgotten: Promise.resolve(1) },
+  { method() {} },
+  new (class User {})(),
+  new Uint8Array(1),
+])("a value that JSON would change is refused: %o", async (value) => {
+  const cache = connect();
+  await expect(cache.set(key, value)).rejects.toThrow("JSON does not keep");
+  await expect(cache.getOrLoad(key, () => value)).rejects.toThrow("JSON does not keep");
+});
+
+test("a value with toJSON is its JSON on a miss and on a hit", async () => {
+  const cache = connect();
+  const load = () => cache.getOrLoad(key, () => ({ at: new Date(0), large: 2 ** 60, unset: undefined }));
+  expect([await load(), await load()]).toEqual(Array(2).fill({ at: "1970-01-01T00:00:00.000Z", large: 2 ** 60 }));
+});
+
+test("a counter is not rounded", async () => {
+  const cache = connect();
+  await cache.increment(key, 2n ** 53n);
+  await expect(cache.increment(key)).rejects.toThrow("9007199254740993");
+});
+
+test("messages of protobuf-es have a codec", async () => {
+  const times = connect().typed(protobuf(TimestampSchema));
+  await times.set(key, create(TimestampSchema, { seconds: 2n ** 60n + 1n }));
+  expect((await times.get(key))?.seconds).toBe(2n ** 60n + 1n);
+});
+
+test("a loaded value that is too large is returned, and reported", async () => {
+  const onError = vi.fn();
+  expect(await connect({ onError, maxValueBytes: 3 }).getOrLoad(key, () => "long")).toBe("long");
+  expect(onError).toHaveBeenCalledOnce();
+});
+
+test("a refresh that misses the caller's timeout returns the cached value", async () => {
+  const [cache, controller] = [connect({ onError() {} }), new AbortController()];
+  await cache.set(key, "old", { ttlMs: 1, staleMs: 3_600_000 });
+  while (!(await cache.getEntry(key))?.stale);
+  const slow = () => new Promise(() => controller.abort(new DOMException("late", "TimeoutError")));
+  expect(await cache.getOrLoad(key, slow, { signal: controller.signal })).toBe("old");
+});
+
 test("bad options throw at once", () => {
+  expect(() => new Client(TARGET, { timeout: 5 } as never)).toThrow('got "timeout"');
+  expect(() => new Client({ host: "localhost" } as never)).toThrow("targets must be");
   expect(() => new Client("redis://host")).toThrow("targets must be");
   expect(() => new Client(TARGET, { token: "secret" })).toThrow("tls must be");
 });
 
 test("entries have versions, and views have codecs", async () => {
-  const onError = vi.fn();
-  const cache = connect({ onError });
+  const cache = connect();
   const version = await cache.set(key, "Ada");
   expect(await cache.getEntry(key)).toEqual({ value: "Ada", version, ttlMs: 0, stale: false });
   expect(await cache.typed(bytes).get(key)).toEqual(Buffer.from('"Ada"'));
-  expect(await cache.typed(json((value) => new URL(`${value}`))).get(key)).toBeUndefined();
-  expect(onError.mock.calls).toMatchObject([[{ reason: "UNDECODABLE_VALUE" }]]);
+  await expect(cache.typed(json((value) => new URL(`${value}`))).get(key)).rejects.toThrow(UndecodableValueError);
 });
 
 test("a write that is aborted before it is sent does not happen", async () => {

@@ -20,6 +20,15 @@ test("clear spares a namespace with a longer name", async () => {
   expect([await short.get("key"), await long.get("key")]).toEqual([undefined, 2]);
 });
 
+test("any string is a key, and clear removes it", async () => {
+  const keyv = new Keyv({ store: store(), namespace: "long", useKeyPrefix: false });
+  const keys = ["a".repeat(2000), `${"a".repeat(2000)}b`, "\ud800", "\ud801", "#"];
+  await Promise.all(keys.map((key, index) => keyv.set(key, index)));
+  expect(await keyv.getMany(keys)).toEqual([0, 1, 2, 3, 4]);
+  await keyv.clear();
+  expect(await keyv.getMany(keys)).toEqual(keys.map(() => undefined));
+});
+
 test("disconnect closes only the store's own client", async () => {
   const [own, shared] = [new KeyvStore(TARGET), new KeyvStore(client)];
   await Promise.all([own.disconnect(), shared.disconnect()]);

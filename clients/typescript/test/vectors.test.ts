@@ -1,14 +1,16 @@
 import { readFileSync } from "node:fs";
-import { expect, test } from "vitest";
+import { beforeAll, expect, test } from "vitest";
 import { MemberPhase, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
-import { position, Ring } from "../src/ring.js";
+import { position, prepareHash, Ring } from "../src/ring.js";
 import { compress, decompress, json } from "../src/values.js";
 
 const read = (name: string): Record<string, Record<string, any>[]> =>
-  JSON.parse(readFileSync(new URL(`../../conformance/vectors/${name}.json`, import.meta.url), "utf8"));
+  JSON.parse(readFileSync(`${__dirname}/../../conformance/vectors/${name}.json`, "utf8"));
 const hex = (digits: string) => Buffer.from(digits, "hex");
 const ring = read("ring");
 const values = read("values");
+
+beforeAll(async () => expect(await prepareHash()).toBe(true));
 
 test.each(ring.positions)("position of $key", (vector) => {
   expect(position(vector.key)).toBe(BigInt(vector.position));
