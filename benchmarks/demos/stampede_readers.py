@@ -77,7 +77,7 @@ def reading(options: Options, cache: Client[bytes], origin: OriginClient) -> Rea
         return value
 
     async def read_through() -> bytes | None:
-        return await cache.get_or_load(KEY, load, ttl=options.ttl, stale=options.stale)
+        return await cache.get_or_load(KEY, load, ttl=options.ttl, stale=options.stale, background=True)
 
     return read_naively if options.is_naive else read_through
 

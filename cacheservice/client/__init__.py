@@ -17,7 +17,7 @@ from cacheservice.client.sync.collections import SyncHash, SyncSortedSet, SyncUn
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.topics import Subscription, TopicGap, TopicMessage
-from cacheservice.client.values.codecs import Codec, JsonCodec, MsgspecCodec, PickleCodec
+from cacheservice.client.values.codecs import Codec, JsonCodec, MsgspecCodec, PickleCodec, ProtobufCodec
 from cacheservice.client.values.results import (
     EntryInfo,
     Invalidated,
@@ -48,6 +48,7 @@ __all__ = [
     "Partition",
     "PickleCodec",
     "Popped",
+    "ProtobufCodec",
     "PydanticCodec",
     "RateLimitResult",
     "Scan",

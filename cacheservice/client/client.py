@@ -374,6 +374,7 @@ class Client(Commands[Value]):
         tags: Iterable[str] = (),
         cache_if: Callable[[Any], bool] | None = None,
         wait: Duration = None,
+        background: bool = False,
     ) -> Value | None:
         """Returns the cached value, or calls `loader` on a miss and caches its result (read-through).
 
@@ -387,12 +388,16 @@ class Client(Commands[Value]):
         shortly before they expire. If the loader returns None, there is no such value, and that is cached for
         `absent_ttl` seconds. All durations default to the settings of the key's namespace (0).
 
+        The loader ends before this call does, so it may use the request's database session. If the call is
+        cancelled, so is the loader, and a waiting caller runs its own. With `background`, no caller waits for
+        a refresh, and a load outlives a cancelled call: the loader must then use nothing of the request's.
+
         The result is not cached if the key was invalidated during the load, or if `cache_if` returns false
         for it. The loader's exceptions propagate to the caller in this process; waiting callers in other
         processes get LoadFailed. A loader that asks for its own key gets RecursiveLoad. If no node can be
         reached, each process calls the loader itself, still once at a time for each key.
         """
-        options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+        options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if, background=background)
         found: Value | None
         load = partial(call_async, loader, key)
         found = await self._loading().get_one(checked_key(key), load, options, checked_wait(wait))
@@ -410,13 +415,16 @@ class Client(Commands[Value]):
         tags: Iterable[str] = (),
         cache_if: Callable[[Any], bool] | None = None,
         wait: Duration = None,
+        background: bool = False,
     ) -> dict[str, Value]:
         """Like `get_or_load` for several keys. Calls `loader` once, with all keys that it has to load.
 
         Keys for which the loader returns no value are missing from the result.
         """
         with self._telemetry.load_span("get_or_load_many") as span:
-            options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
+            options = load_options(
+                ttl, stale, stale_if_error, absent_ttl, tags, cache_if, background=background
+            )
             found: dict[str, Any] = {}
             wanted = checked_keys(keys)
             span.set_key_count(len(wanted))
@@ -490,6 +498,7 @@ class Client(Commands[Value]):
         tags: Iterable[str] = (),
         cache_if: Callable[[Any], bool] | None = None,
         wait: Duration = None,
+        background: bool = False,
         codec: Codec[Any] | None = None,
     ) -> Callable[
         [Callable[Arguments, Awaitable[T]]], Cached[Arguments, Coroutine[Any, Any, T], Awaitable[bool]]
@@ -519,7 +528,7 @@ class Client(Commands[Value]):
         tags, ignore = checked_texts("tags", tags, "tag"), checked_texts("ignore", ignore, "name")
         if absent_ttl is None:
             absent_ttl = ttl
-        options = load_options(ttl, stale, stale_if_error, absent_ttl, (), cache_if)
+        options = load_options(ttl, stale, stale_if_error, absent_ttl, (), cache_if, background=background)
 
         seconds = checked_wait(wait)
 

@@ -48,6 +48,7 @@ MIN_PROBE_SECONDS = 0.5
 """Minimum timeout of the ping that checks a connection after a batch has timed out."""
 CHECK_SECONDS = 0.05
 """Interval at which batches are checked for having waited too long."""
+_WITHOUT_REASON = (DeadlineExceeded, Unavailable)
 _WAITED_TOO_LONG = "not sent, because an earlier write that was given up did not end in time"
 
 
@@ -557,6 +558,7 @@ class Router(Dispatcher):
             sdk.count_unanswered(stream.address, len(batch.keys), error)
         if isinstance(error, CUT_OFF):
             stream.avoid(PENALTY_SECONDS)
+        error = _with_last_reason(error, batch.error)
         batch.maybe_executed |= maybe_executed
         if (
             maybe_executed
@@ -717,6 +719,17 @@ class Router(Dispatcher):
 def deadlines_for(now: float, deadline: float, untried: int) -> Deadlines:
     """Returns a batch's deadlines: it fails over after half its time if more than one node is `untried`."""
     return deadline, now + (deadline - now) / 2 if untried > 1 else deadline
+
+
+def _with_last_reason(error: CacheServiceError, earlier: BaseException | None) -> CacheServiceError:
+    """Adds the last reason that a node gave to the error of an attempt without a response."""
+    if type(earlier) in _WITHOUT_REASON and earlier is not None:
+        earlier = earlier.__cause__
+    if type(error) not in _WITHOUT_REASON or not isinstance(earlier, CacheServiceError):
+        return error
+    explained = type(error)(f"{error.message}; before that: {earlier.message}", **error.metadata)
+    explained.__cause__ = earlier
+    return explained
 
 
 def _select_rows(column: list[Item], rows: Sequence[int]) -> list[Item]:

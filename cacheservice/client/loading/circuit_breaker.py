@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
@@ -18,11 +19,13 @@ NO_CACHE = (Unavailable, DeadlineExceeded, ResourceExhausted)
 FAILURES = 3
 """Number of consecutive calls without a response that open the circuit."""
 OPEN_SECONDS = 1.0
-"""Interval at which one caller tries the nodes again while the circuit is open."""
+"""Interval at which the nodes are tried again while the circuit is open."""
+IMPATIENT_SECONDS = 0.5
+"""Interval at which cancelled calls count as failures. A burst of them says nothing about the nodes."""
 
 
 class CacheBreaker:
-    """Opens after FAILURES consecutive calls without a response, then lets one call per second through.
+    """Opens after FAILURES consecutive calls without a response. A probe in each second may close it.
 
     A failed call counts only if no other call has succeeded since it began. So if one node of several
     hangs, the cache is still used for the keys of the others.
@@ -32,11 +35,19 @@ class CacheBreaker:
         self._failures = 0
         self._succeeded_at = 0.0
         self._next_probe_at = 0.0
+        self._cancelled_at = -math.inf
+        self._has_warned = False
+
+    @property
+    def is_open(self) -> bool:
+        return self._failures >= FAILURES
 
     async def read(self, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
         """Returns the result of `read(argument)`, which may be partial; None if the cache is unreachable."""
-        if not self.may_call():
-            return None
+        return None if self.is_open else await self.probe(read, argument)
+
+    async def probe(self, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
+        """Like `read`, but also calls the nodes while the circuit is open."""
         began = time.monotonic()
         try:
             found = await read(argument)
@@ -44,12 +55,24 @@ class CacheBreaker:
             self.failed(began, error)
             _log.debug("loading without the cache: %s", error)
             return error.found or None
+        except CacheServiceError:
+            self.succeeded()
+            raise
+        except Exception:
+            raise
+        except BaseException:  # The caller's deadline, which may always come before the client's timeout.
+            if began > self._succeeded_at and time.monotonic() >= self._cancelled_at + IMPATIENT_SECONDS:
+                self._cancelled_at = time.monotonic()
+                self._count_failure(
+                    "callers give up before a node responds", is_news=self._failures >= FAILURES - 1
+                )
+            raise
         self.succeeded()
         return found
 
     def may_call(self) -> bool:
         """Whether the caller may ask the nodes. While the circuit is open, only one per OPEN_SECONDS may."""
-        if self._failures < FAILURES:
+        if not self.is_open:
             return True
         now = time.monotonic()
         if now < self._next_probe_at:
@@ -60,16 +83,21 @@ class CacheBreaker:
     def succeeded(self) -> None:
         """Records a response, which closes the circuit."""
         self._succeeded_at = time.monotonic()
-        if self._failures:
-            self._failures = 0
+        self._failures = 0
+        if self._has_warned:
+            self._has_warned = False
             _log.info("the cache is reachable again")
 
     def failed(self, began: float, error: CacheServiceError) -> None:
         """Records a failed call that started at `began`, a time of the monotonic clock."""
         if type(error) not in (Unavailable, DeadlineExceeded) or began <= self._succeeded_at:
             return
-        if not self._failures:
-            _log.warning("loading from the origin without the cache: %s", error)
+        self._count_failure(error, is_news=True)
+
+    def _count_failure(self, reason: object, *, is_news: bool) -> None:
+        if is_news and not self._has_warned:
+            self._has_warned = True
+            _log.warning("loading from the origin without the cache: %s", reason)
         self._failures += 1
-        if self._failures >= FAILURES:
+        if self.is_open:
             self._next_probe_at = time.monotonic() + OPEN_SECONDS

@@ -34,6 +34,8 @@ RETRY_EXTRA_SECONDS = 5.0
 
 A busy node refuses calls that it could not begin in time.
 """
+CLOSE_SECONDS = 0.5
+"""How long `close` waits for unwanted leases to be released. The rest are left to expire."""
 MAX_UNWANTED = 100_000
 """Maximum number of leases that wait to be released. Beyond it the oldest ones are left to expire."""
 
@@ -47,8 +49,8 @@ class LeaseKeeper:
     def __init__(self, backend: ValueBackend) -> None:
         self._backend = backend
         self._unwanted: deque[tuple[str, bytes]] = deque(maxlen=MAX_UNWANTED)
-        self._releasers = 0
-        """Number of tasks that release unwanted leases."""
+        self._releasers: set[asyncio.Task[Any]] = set()
+        """The tasks that release unwanted leases."""
         self._tasks: set[asyncio.Task[object]] = set()
         self._is_closed = False
 
@@ -93,13 +95,15 @@ class LeaseKeeper:
         if self._is_closed or not token:
             return
         self._unwanted.append((key, token))
-        if self._releasers < MAX_CONCURRENT_RELEASES:
-            self._releasers += 1
-            self._spawn(self._release_unwanted())
+        self._releasers = {task for task in self._releasers if not task.done()}
+        if len(self._releasers) < MAX_CONCURRENT_RELEASES:
+            self._releasers.add(asyncio.create_task(self._release_unwanted(), context=untraced_context()))
 
     async def close(self) -> None:
+        if self._releasers:
+            await asyncio.wait(self._releasers, timeout=CLOSE_SECONDS)
         self._is_closed = True
-        tasks = list(self._tasks)
+        tasks = [*self._tasks, *self._releasers]
         for task in tasks:
             task.cancel()
         if tasks:
@@ -114,11 +118,8 @@ class LeaseKeeper:
         task.add_done_callback(self._tasks.discard)
 
     async def _release_unwanted(self) -> None:
-        try:
-            while self._unwanted:
-                await self.release(*self._unwanted.popleft())
-        finally:
-            self._releasers -= 1
+        while self._unwanted:
+            await self.release(*self._unwanted.popleft())
 
     async def _retry(self, send: Callable[[float], Awaitable[object]]) -> CacheServiceError | None:
         """Retries `send` after each of RETRY_DELAYS_SECONDS. Returns the last error if all attempts fail.

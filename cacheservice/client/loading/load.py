@@ -34,6 +34,8 @@ class CachingOptions:
     tags: tuple[str, ...] = ()
     cache_if: Callable[[Any], bool] | None = None
     """Predicate that decides whether a loaded value is cached; None caches all values."""
+    background: bool = False
+    """Whether the loader may outlive its call."""
 
 
 class LoadResult(NamedTuple):
@@ -81,6 +83,8 @@ class Load:
 
     The loader may then fail because the caller's resources are gone, which says nothing about the origin.
     """
+    has_returned: bool = False
+    """Whether the async loader has returned or raised, and so no longer uses anything of its caller's."""
     is_cached: bool = False
     """Whether a node had stored the value when the load ended."""
     as_of: float = 0

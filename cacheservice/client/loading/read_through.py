@@ -73,11 +73,13 @@ def load_options(
     absent_ttl: Duration,
     tags: Iterable[str],
     cache_if: Callable[[Any], bool] | None = None,
+    *,
+    background: bool = False,
 ) -> CachingOptions:
     """Validates the options of a read-through call, and converts its durations to milliseconds."""
     if type(tags) is not tuple:
         check_iterable("tags", tags)
-    options = _checked_options(ttl, stale, stale_if_error, absent_ttl, tuple(tags))
+    options = _checked_options(ttl, stale, stale_if_error, absent_ttl, tuple(tags), background)
     if cache_if is None:
         return options
     if not callable(cache_if) or iscoroutinefunction(cache_if):
@@ -87,14 +89,22 @@ def load_options(
 
 @lru_cache(OPTIONS_CACHE_SIZE, typed=True)
 def _checked_options(
-    ttl: Duration, stale: Duration, stale_if_error: Duration, absent_ttl: Duration, tags: tuple[str, ...]
+    ttl: Duration,
+    stale: Duration,
+    stale_if_error: Duration,
+    absent_ttl: Duration,
+    tags: tuple[str, ...],
+    background: bool,
 ) -> CachingOptions:
+    if not isinstance(background, bool):
+        raise TypeError(f"background must be True or False, not {type(background).__name__}")
     return CachingOptions(
         checked_milliseconds("ttl", ttl),
         checked_milliseconds("stale", stale),
         checked_milliseconds("stale_if_error", stale_if_error),
         checked_milliseconds("absent_ttl", absent_ttl),
         checked_texts("tags", tags, "tag"),
+        background=background,
     )
 
 
@@ -106,7 +116,7 @@ class LoadPlan:
     """Values by key, None for keys without one. Includes current values that are being refreshed."""
     due: list[Load]
     refreshes: list[Load]
-    """Loads that refresh a value in `found`. Callers need not wait for them."""
+    """Loads that refresh a value in `found`. If one fails, that value is returned."""
     awaited: list[str]
     """Keys that other callers are loading."""
     errors: list[BaseException]
@@ -116,6 +126,8 @@ class LoadPlan:
     """Errors of the waits for other callers' loads."""
     called: float | None = None
     """When the call began, in monotonic seconds. It may share any load that began later."""
+    running: dict[asyncio.Task[Any], Sequence[Load]] = field(default_factory=dict)
+    """The tasks in which the call's async loader runs."""
 
     def result(self) -> dict[str, Any]:
         """Returns the values. Raises the first error if there was any."""
@@ -140,7 +152,7 @@ class _Tasks:
 class ReadThrough:
     """Reads through the cache. `get` does so with an async loader; SyncClient calls the individual steps.
 
-    Loads continue if their callers are cancelled.
+    A loader ends before its call does, unless `CachingOptions.background` is set.
     """
 
     def __init__(
@@ -206,16 +218,19 @@ class ReadThrough:
     async def _get(
         self, plan: LoadPlan, loader: ManyLoader, options: CachingOptions, wait: float | None
     ) -> dict[str, Any]:
-        if plan.refreshes and len(self._tasks.refreshing) < MAX_REFRESHES:
+        if plan.refreshes and options.background and len(self._tasks.refreshing) < MAX_REFRESHES:
             self._spawn(self._tasks.refreshing, self._refresh(plan.refreshes, loader, options))
         else:
             plan.due += plan.refreshes
-        if plan.awaited:
-            await asyncio.gather(
-                self._load(plan, plan.due, loader, options), self._load_awaited(plan, loader, options, wait)
-            )
-        else:
-            await self._load(plan, plan.due, loader, options)
+        try:
+            if plan.awaited:
+                own = self._load(plan, plan.due, loader, options)
+                await asyncio.gather(own, self._load_awaited(plan, loader, options, wait))
+            else:
+                await self._load(plan, plan.due, loader, options)
+        except asyncio.CancelledError:
+            await _leave(plan, options)
+            raise
         return plan.result()
 
     async def write(
@@ -483,26 +498,26 @@ class ReadThrough:
         if not loads:
             return
         loading = self._spawn(self._tasks.loading, self._run_loader(loads, loader, options))
+        plan.running[loading] = loads
         try:
-            # The load continues if this caller is cancelled, because others may be waiting for it.
+            # A value that has been loaded is stored even if this caller is cancelled.
             plan.found |= await shield_quietly(loading)
         except asyncio.CancelledError:
-            if is_cancelled():
-                for load in loads:
-                    load.is_orphaned = True
-                raise
-            if not self._tasks.is_closed:
-                raise  # The loader has waited for something else that was cancelled.
+            if is_cancelled() or not self._tasks.is_closed:
+                raise  # Perhaps the loader has waited for something else that was cancelled.
             plan.errors.append(Unavailable("the client was closed"))
         except Exception as error:
-            plan.errors.append(error)
+            if all(load.current is not None and load.key in plan.found for load in loads):
+                _log.warning("could not refresh %s: %r", _format_keys(loads), error)
+            else:
+                plan.errors.append(error)
 
     async def _run_loader(
         self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions
     ) -> dict[str, Any]:
         try:
             unsaved, keys = self._unsaved.split([load.key for load in loads], self._values)
-            with running_loads(loads):
+            with running_loads(loads), _discarding(loads, options):
                 values = merged(await loader(keys) if keys else {}, unsaved)
         except Exception as error:
             fallback = await self.abort(loads, error)
@@ -512,7 +527,8 @@ class ReadThrough:
         except GeneratorExit:
             raise  # The event loop was closed, and nothing can be awaited.
         except BaseException:
-            await self.abort(loads, None)
+            if not _is_discarded(loads, options):
+                await self.abort(loads, None)
             raise
         return await self.settle(loads, values, options)
 
@@ -529,6 +545,39 @@ class ReadThrough:
         task.add_done_callback(tasks.discard)
         task.add_done_callback(consume_exception)
         return task
+
+
+async def _leave(plan: LoadPlan, options: CachingOptions) -> None:
+    """Stops the loaders of a cancelled call, and waits for them. Their leases are released at once."""
+    running = {task: loads for task, loads in plan.running.items() if not loads[0].has_returned}
+    for task, loads in running.items():
+        for load in loads:
+            load.is_orphaned = True
+            if not options.background:
+                load.abandon()
+        if not options.background:
+            task.cancel()
+    if running and not options.background:
+        await asyncio.wait(running)
+
+
+def _is_discarded(loads: Sequence[Load], options: CachingOptions) -> bool:
+    return loads[0].is_orphaned and not options.background
+
+
+@contextmanager
+def _discarding(loads: Sequence[Load], options: CachingOptions) -> Iterator[None]:
+    """Surrounds a loader. If its call was cancelled, this raises CancelledError, whatever the loader does."""
+    try:
+        yield
+    except Exception:
+        if not _is_discarded(loads, options):
+            raise
+    finally:
+        for load in loads:
+            load.has_returned = True
+    if _is_discarded(loads, options):
+        raise asyncio.CancelledError
 
 
 def _decode(values: Values[Any], key: str, data: bytes | None) -> Any:

@@ -105,6 +105,7 @@ class SingleFlight:
         self._throttled_until = 0.0
         """Until when nodes are assumed to throttle loads, in seconds of the monotonic clock."""
         self._renewing: asyncio.Task[None] | None = None
+        self._probing: asyncio.Task[None] | None = None
         self._errors = LastErrors()
 
     async def acquire(self, keys: list[str], reads: dict[str, LeasedRead] | None = None) -> Acquired:
@@ -184,9 +185,18 @@ class SingleFlight:
         They load without leases, unless loads were recently throttled: then they wait, because the nodes may
         only be overloaded by waiting callers.
         """
+        is_probing = self._probing is not None and not self._probing.done()
+        if keys and self.circuit.is_open and not is_probing and self.circuit.may_call():
+            self._probing = asyncio.create_task(self._probe(keys[0]), context=untraced_context())
         if time.monotonic() < self._throttled_until:
             return Acquired(awaited=keys)
         return self.unleased(keys, in_outage=True)
+
+    async def _probe(self, key: str) -> None:
+        """Closes the circuit if a node responds. No caller waits for that."""
+        with suppress(CacheServiceError):
+            if isinstance(found := await self.circuit.probe(self._backend.read, key), LeasedRead):
+                self.release_lease(key, found.token)
 
     def unleased(self, keys: Iterable[str], *, in_outage: bool = False) -> Acquired:
         """Starts loads without leases, except for keys that others in this process are loading."""
@@ -376,9 +386,8 @@ class SingleFlight:
 
     async def close(self) -> None:
         """Cancels all waits, and the renewal and release of leases."""
-        tasks = [wait.task for wait in self._waits.values()]
-        if self._renewing is not None:
-            tasks.append(self._renewing)  # type: ignore[arg-type]
+        tasks: list[asyncio.Task[Any]] = [wait.task for wait in self._waits.values()]
+        tasks += filter(None, (self._renewing, self._probing))
         for task in tasks:
             task.cancel()
         if tasks:

@@ -6,10 +6,12 @@ import json
 import pickle
 from typing import Any, Generic, Protocol
 
+from google.protobuf.message import Message
 from typing_extensions import TypeVar
 
 Value = TypeVar("Value", default=bytes)
 Decoded = TypeVar("Decoded", default=Any)
+Parsed = TypeVar("Parsed", bound=Message)
 
 
 class Codec(Protocol[Value]):
@@ -53,6 +55,30 @@ class PickleCodec:
 
     def decode(self, data: bytes) -> Any:
         return pickle.loads(data)
+
+
+class ProtobufCodec(Generic[Parsed]):
+    """Messages of one generated class, in protobuf's binary format, which clients in any language can read.
+
+    `typed` and `cached` choose it for such a class. The bytes do not name their type, so keep to one per key.
+    """
+
+    def __init__(self, type: type[Parsed]) -> None:  # noqa: A002
+        if not is_message_class(type):
+            raise TypeError(f"ProtobufCodec needs a generated message class, not {type!r:.100}")
+        self.type = type
+
+    def encode(self, value: Parsed) -> bytes:
+        if not isinstance(value, self.type):
+            raise TypeError(f"the value is no {self.type.__name__}")
+        return value.SerializeToString()
+
+    def decode(self, data: bytes) -> Parsed:
+        return self.type.FromString(data)
+
+
+def is_message_class(kind: object) -> bool:
+    return isinstance(kind, type) and issubclass(kind, Message) and kind is not Message
 
 
 class MsgspecCodec(Generic[Decoded]):

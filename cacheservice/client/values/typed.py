@@ -15,7 +15,14 @@ from uuid import UUID
 
 from typing_extensions import get_type_hints, is_typeddict
 
-from cacheservice.client.values.codecs import Codec, Decoded, JsonCodec, MsgspecCodec
+from cacheservice.client.values.codecs import (
+    Codec,
+    Decoded,
+    JsonCodec,
+    MsgspecCodec,
+    ProtobufCodec,
+    is_message_class,
+)
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -171,9 +178,11 @@ _cached_codec = lru_cache(MAX_CACHED_CODECS)(lambda kind, _spelling: PydanticCod
 
 
 def codec_for_type(kind: Any) -> Codec[Any] | None:
-    """Returns the codec of `Client.typed`: None for bytes, and otherwise a PydanticCodec."""
+    """Returns the codec of `Client.typed`: None for bytes, a ProtobufCodec, or else a PydanticCodec."""
     if kind is bytes:
         return None
+    if is_message_class(kind):
+        return ProtobufCodec(kind)
     try:
         hash(kind)
     except TypeError:
@@ -186,12 +195,12 @@ def follows_annotations(codec: Codec[Any] | None) -> bool:
 
     An application's own codec, or subclass, is never replaced: it may encrypt, for instance.
     """
-    return type(codec) in (NoneType, JsonCodec, MsgspecCodec, PydanticCodec)
+    return type(codec) in (NoneType, JsonCodec, MsgspecCodec, ProtobufCodec, PydanticCodec)
 
 
 def has_type(codec: Codec[Any] | None) -> bool:
     """Whether the codec was made for a specific type."""
-    return isinstance(codec, MsgspecCodec | PydanticCodec) and codec.type is not None
+    return isinstance(codec, MsgspecCodec | ProtobufCodec | PydanticCodec) and codec.type is not None
 
 
 def codec_for_result(declared: Any, codec: Codec[Any] | None) -> Codec[Any] | None:
@@ -199,6 +208,8 @@ def codec_for_result(declared: Any, codec: Codec[Any] | None) -> Codec[Any] | No
     kind = _without_none(declared)  # A result of None is cached as an absence, without the codec.
     if kind in (Any, object, NoneType) or (isinstance(codec, JsonCodec) and _is_json(kind)):
         return codec
+    if is_message_class(kind):
+        return ProtobufCodec(kind)
     if isinstance(codec, MsgspecCodec):
         return MsgspecCodec(kind)
     if isinstance(codec, PydanticCodec) and not codec.check_schema:

@@ -391,7 +391,9 @@ def _too_small(facts: Facts, absent: Collection[str]) -> Iterator[Problem]:
         copies = _count(domains, "copy", "copies")
         # The others may run behind a partition, with enough copies.
         where = f" on {format_names([each.node_id for each in ring.members])}" if absent else ""
-        reason = f"each entry{where} has {copies}, but replication_factor is {ring.replication_factor}: {size}"
+        reason = (
+            f"each entry{where} has {copies}, but replication_factor is {ring.replication_factor}: {size}"
+        )
         yield Problem(Cause.MISSING_REPLICAS, reason, action, frozenset(absent))
     if domains < RECOMMENDED_NODES and not absent:
         yield Problem(Cause.FEW_NODES, f"{size}; it takes three to keep a majority when one fails", action)

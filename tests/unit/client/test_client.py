@@ -37,7 +37,16 @@ pytest_generate_tests = in_ways(*DIRECT, *PROXY)
 
 
 def test_public_names() -> None:
-    names = ["Client", "Codec", "JsonCodec", "MsgspecCodec", "NearCache", "PickleCodec", "PydanticCodec"]
+    names = [
+        "Client",
+        "Codec",
+        "JsonCodec",
+        "MsgspecCodec",
+        "NearCache",
+        "PickleCodec",
+        "ProtobufCodec",
+        "PydanticCodec",
+    ]
     names += ["SyncClient", "Tls", "TopicGap", "TopicMessage", "recently_changed"]
     assert cacheservice.__all__ == names
     for name in names:

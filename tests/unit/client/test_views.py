@@ -16,6 +16,7 @@ from typing_extensions import TypedDict
 from cacheservice import Client, JsonCodec, MsgspecCodec, NearCache, PickleCodec, SyncClient, TopicMessage
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.testing import LocalCluster
+from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from tests.unit.client.conftest import Connect
 
 if TYPE_CHECKING:
@@ -264,3 +265,17 @@ async def test_flush_all_empties_all_nodes(connect: Connect, routing: str) -> No
         await cache.set_many({f"{number}:a": b"" for number in range(20)})
         assert await cache.flush_all() == (20, ())
         assert [entry async for entry in cache.scan()] == []
+
+
+async def test_protobuf_messages_keep_their_binary_format(cache: Client) -> None:
+    message = SetRequest(if_version=2**63 + 1)
+
+    @cache.cached("message")
+    async def load() -> SetRequest | None:
+        return message
+
+    assert [await load(), await load(), await cache.typed(SetRequest).get("message")] == [message] * 3
+    assert await cache.get("message") == message.SerializeToString()
+    other: Any = GetRequest()
+    with pytest.raises(InvalidArgument, match="no SetRequest"):
+        await cache.typed(SetRequest).set("message", other)

@@ -262,6 +262,22 @@ async def test_while_no_node_responds_callers_do_not_wait_for_it_one_by_one(
     ]
 
 
+async def test_cancelled_calls_open_the_circuit_and_no_caller_waits_for_a_probe(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(circuit_breaker, "OPEN_SECONDS", 0)
+    silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    cache = await stack.enter_async_context(Client(f"127.0.0.1:{silent.getsockname()[1]}", timeout=3_600))
+    origin = Origin(a=b"1")
+    for interval, calls, is_open in ((3_600, 10, False), (0, circuit_breaker.FAILURES - 1, True)):
+        monkeypatch.setattr(circuit_breaker, "IMPATIENT_SECONDS", interval)
+        for _ in range(calls):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(cache.get_or_load("a", origin.load), 0.001)
+        assert cache.loads.circuit.is_open == is_open
+    assert [await cache.get_or_load("a", origin.load) for _ in range(3)] == [b"1"] * 3
+
+
 async def test_the_cache_is_used_again_once_it_responds(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,7 @@ from tests.unit.client.origin import (
     connect_fixture,  # noqa: F401
     misses,
 )
+from tests.waiting import until
 
 pytest_generate_tests = in_ways(DIRECT[0], PROXY[1])
 
@@ -163,14 +164,14 @@ async def becomes_stale(cache: Client, key: str) -> None:
             await asyncio.sleep(0)
 
 
-async def test_a_stale_value_is_given_at_once_and_refreshed(cache: Client) -> None:
+async def test_a_stale_value_is_given_at_once_and_refreshed_in_the_background(cache: Client) -> None:
     origin = Origin(a=b"old")
     await cache.get_or_load("a", origin.load, ttl=0.001, stale=60)
     await becomes_stale(cache, "a")
     origin.values["a"] = b"new"
     origin.may_go_on.clear()
     for _ in range(5):
-        assert await cache.get_or_load("a", origin.load, ttl=60) == b"old"
+        assert await cache.get_or_load("a", origin.load, ttl=60, background=True) == b"old"
     await origin.has_been_called(2)
     origin.may_go_on.set()
     async with asyncio.timeout(10):
@@ -206,10 +207,11 @@ async def test_a_slow_value_is_loaded_before_it_expires(cache: Client) -> None:
             assert found == b"v" or origin.calls
 
 
-async def test_a_caller_that_goes_away_takes_nobody_with_it(cache: Client) -> None:
+@pytest.mark.parametrize("background", [False, True])
+async def test_a_caller_that_goes_away_takes_nobody_with_it(cache: Client, background: bool) -> None:
     origin = Origin(a=b"1")
     origin.may_go_on.clear()
-    first = asyncio.create_task(cache.get_or_load("a", origin.load))
+    first = asyncio.create_task(cache.get_or_load("a", origin.load, background=background))
     await origin.has_been_called(1)
     second = asyncio.create_task(cache.get_or_load("a", origin.load))
     await all_wait(first, second)
@@ -218,7 +220,38 @@ async def test_a_caller_that_goes_away_takes_nobody_with_it(cache: Client) -> No
         await first
     origin.may_go_on.set()
     assert await second == b"1"
-    assert len(origin.calls) == 1
+    assert len(origin.calls) == (1 if background else 2)
+
+
+@pytest.mark.parametrize("ending", ["cancelled", "value", "error"])
+@pytest.mark.parametrize("also_waits", [False, True])
+async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
+    connect: Connect, ending: str, also_waits: bool
+) -> None:
+    cache, other, origin, session = await connect(), await connect(), Origin(a=b"1", b=b"2"), []
+
+    async def load(_: list[str]) -> dict[str, bytes]:
+        session.append("used")
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            await all_wait()  # As for a rollback.
+            session.append("returned")
+            if ending != "value":
+                raise (OSError("closed") if ending == "error" else asyncio.CancelledError) from None
+        return {"a": b"late"}
+
+    origin.may_go_on.clear()
+    elsewhere = asyncio.create_task(other.get_or_load("b", origin.load))
+    await origin.has_been_called(1)
+    call = asyncio.create_task(cache.get_or_load_many(["a", "b"][: 1 + also_waits], load))
+    await until(lambda: bool(session))
+    call.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await call
+    assert session == ["used", "returned"]
+    origin.may_go_on.set()
+    assert [await other.get_or_load("a", origin.load), await elsewhere] == [b"1", b"2"]
 
 
 async def test_a_client_that_is_closed_gives_its_leases_back(
