@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -37,7 +38,9 @@ class Adapter:
         """What the latest loader was told."""
         self.loads: asyncio.Queue[int] = asyncio.Queue()
         """The ids of the requests whose loaders have been called."""
-        self._process = process
+        self.stops: asyncio.Queue[int] = asyncio.Queue()
+        """The ids of the requests whose loaders have been told to stop."""
+        self.process = process
         self._ids = count(1)
         self._calls: dict[int, Call] = {}
 
@@ -48,9 +51,9 @@ class Adapter:
         call = Call()
         call.id = next(self._ids)
         self._calls[call.id] = call
-        assert self._process.stdin
-        assert self._process.returncode is None, f"the adapter for {self} has exited"
-        self._process.stdin.write(json.dumps({"id": call.id, "op": op, **arguments}).encode() + b"\n")
+        assert self.process.stdin
+        assert self.process.returncode is None, f"the adapter for {self} has exited"
+        self.process.stdin.write(json.dumps({"id": call.id, "op": op, **arguments}).encode() + b"\n")
         timer = call.get_loop().call_later(WAIT_SECONDS, self._fail, call.id, f"no response to {op}")
         call.add_done_callback(lambda _: timer.cancel())
         return call
@@ -58,7 +61,7 @@ class Adapter:
     @asynccontextmanager
     async def opened(self, *targets: str, **options: Any) -> AsyncIterator[Adapter]:
         """Opens a client. In the end, fails if it has called a loader that the scenario did not expect."""
-        self.loads = asyncio.Queue()
+        self.loads, self.stops = asyncio.Queue(), asyncio.Queue()
         usual = {"timeout_ms": TIMEOUT_MS, "compress_above": COMPRESS_ABOVE}
         await self("open", targets=targets, **(usual | options))
         try:
@@ -76,12 +79,14 @@ class Adapter:
         await self("loaded", call=await self.next_load(), **outcome)
 
     async def read_responses(self) -> None:
-        assert self._process.stdout
-        async for line in self._process.stdout:
+        assert self.process.stdout
+        async for line in self.process.stdout:
             response = json.loads(line)
             if response.get("event") == "load":
                 self.recently_changed = response["recently_changed"]
                 self.loads.put_nowait(response["id"])
+            elif response.get("event") == "stop":
+                self.stops.put_nowait(response["id"])
             elif response.get("error"):
                 self._fail(response["id"], f"{response['error']}: {response.get('message', '')}")
             elif (call := self._calls.pop(response["id"], None)) and not call.done():
@@ -95,9 +100,11 @@ class Adapter:
 
 
 @asynccontextmanager
-async def started(language: str, command: Sequence[str]) -> AsyncIterator[Adapter]:
-    """Runs an adapter, and checks that it exits at the end of its input."""
-    process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, limit=MAX_LINE_BYTES)
+async def started(language: str, command: Sequence[str], **variables: str) -> AsyncIterator[Adapter]:
+    """Runs an adapter with more environment variables, and checks that it exits at the end of its input."""
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=PIPE, stdout=PIPE, limit=MAX_LINE_BYTES, env=os.environ | variables
+    )
     assert process.stdin
     adapter = Adapter(language, process)
     reading = asyncio.create_task(adapter.read_responses())

@@ -9,8 +9,11 @@ from contextlib import AsyncExitStack
 import pytest
 import pytest_asyncio
 
-from clients.conformance.adapter import Adapter, started
+from cacheservice import Client
+from cacheservice.testing import LocalCluster
+from clients.conformance.adapter import WAIT_SECONDS, Adapter, started
 from clients.conformance.languages import BUILDERS
+from clients.conformance.stored import LEASE_MS
 
 _CHOSEN = (each.partition("=") for each in os.environ.get("ADAPTERS", ",".join(BUILDERS)).split(","))
 COMMANDS = {language: shlex.split(command) for language, _, command in _CHOSEN}
@@ -39,3 +42,29 @@ def adapter(request: pytest.FixtureRequest, adapters: list[Adapter]) -> Adapter:
 def key() -> str:
     """A key, prefix or tag that no other scenario uses."""
     return f"test:{secrets.token_hex(8)}"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster() -> AsyncIterator[LocalCluster]:
+    namespaces = {"renewed": {"lease_seconds": LEASE_MS / 1_000}, "settling": {"settle_seconds": 600}}
+    async with LocalCluster(3, lease_seconds=3_600, retry_seconds=3_600, namespaces=namespaces) as cluster:
+        yield cluster
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def raw(cluster: LocalCluster) -> AsyncIterator[Client]:
+    """The runner's own client, which reads and writes the stored bytes."""
+    async with Client(cluster.addresses, timeout=WAIT_SECONDS) as client:
+        yield client
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def client(adapter: Adapter, cluster: LocalCluster) -> AsyncIterator[Adapter]:
+    async with adapter.opened(cluster.addresses[0]):
+        yield adapter
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def clients(adapters: list[Adapter], cluster: LocalCluster) -> AsyncIterator[list[Adapter]]:
+    async with AsyncExitStack() as stack:
+        yield [await stack.enter_async_context(each.opened(cluster.addresses[0])) for each in adapters]

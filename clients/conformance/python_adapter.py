@@ -12,7 +12,8 @@ from typing import Any
 
 from cacheservice import Client, JsonCodec, Tls, recently_changed
 from cacheservice.client.locks import Lock
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument
+from cacheservice.v1.collections_pb2 import Attempt
 from clients.conformance.adapter import MAX_LINE_BYTES
 
 _request_id: ContextVar[int] = ContextVar("request_id")
@@ -30,7 +31,7 @@ class Operations:
     def __init__(self, folder: Path) -> None:
         self.running: dict[int, asyncio.Task[None]] = {}
         self._token_file = folder / "token"
-        self._loads: dict[int, asyncio.Future[tuple[Any, str]]] = {}
+        self._loads: dict[int, asyncio.Future[tuple[Any, str, str]]] = {}
         self._locks: dict[str, Lock] = {}
 
     async def open(self, ca_file: str = "", token: str = "", **options: Any) -> None:
@@ -65,21 +66,44 @@ class Operations:
     async def unlock(self, key: str) -> bool:
         return await self._locks.pop(key).release()
 
-    async def get_or_load(self, key: str, **options: Any) -> Any:
+    async def lookup(self, key: str) -> str:
+        return (await self.cache.lookup(key)).outcome.name.lower()
+
+    async def copy(self, key: str, to: str, message: bool = False) -> None:
+        view = self.cache.typed(Attempt) if message else self.cache
+        await view.set(to, (await view.lookup(key)).value)  # type: ignore[arg-type]
+
+    async def mistaken_set(self, key: str) -> None:
+        try:
+            await self.cache.set(key, 1, ex=60)  # type: ignore[call-arg]
+        except TypeError as error:
+            raise InvalidArgument(str(error)) from None
+
+    async def get_or_load(self, key: str, deadline: float | None = None, **options: Any) -> Any:
         call = _request_id.get()
 
         async def load(_key: str) -> Any:
             loaded = self._loads[call] = asyncio.Future()
             _write(id=call, event="load", recently_changed=recently_changed())
-            value, error = await asyncio.shield(loaded)
+            try:
+                await asyncio.shield(loaded)
+            except asyncio.CancelledError:
+                _write(id=call, event="stop")
+            value, error, nested = await loaded
             if error:
                 raise LoaderError(error)
-            return value
+            return (
+                await self.cache.get_or_load(nested, lambda _: asyncio.sleep(0, value)) if nested else value
+            )
 
-        return await self.cache.get_or_load(key, load, **options)
+        try:
+            async with asyncio.timeout(deadline):
+                return await self.cache.get_or_load(key, load, **options)
+        except TimeoutError:
+            raise DeadlineExceeded("the caller's deadline has passed") from None
 
-    async def loaded(self, call: int, value: Any = None, error: str = "") -> None:
-        self._loads.pop(call).set_result((value, error))
+    async def loaded(self, call: int, value: Any = None, error: str = "", nested: str = "") -> None:
+        self._loads.pop(call).set_result((value, error, nested))
 
     async def cancel(self, call: int) -> None:
         if call in self.running:

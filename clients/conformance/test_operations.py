@@ -1,78 +1,26 @@
-"""Scenarios on a healthy cluster: operations, values, loads and locks."""
+"""Scenarios on a healthy cluster: operations, values and locks."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
 import random
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
-from itertools import product
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
-import pytest_asyncio
 
 from cacheservice import Client
 from cacheservice.client.values.values import COMPRESSED
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
-from clients.conformance.adapter import WAIT_SECONDS, Adapter, CallError, polling
+from cacheservice.v1.collections_pb2 import Attempt
+from clients.conformance.adapter import Adapter, CallError, polling
+from clients.conformance.stored import HOUR_MS, LEASE_MS, until_stored
 from clients.conformance.write_vectors import JSON_VALUES
 from tests.certificates import NAME, Authority, settings_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
-
-HOUR_MS = 3_600_000
-LEASE_MS = 6_000
-"""The length of leases and locks that have to be renewed. All others outlast their scenario."""
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster() -> AsyncIterator[LocalCluster]:
-    namespaces = {"renewed": {"lease_seconds": LEASE_MS / 1_000}, "settling": {"settle_seconds": 600}}
-    async with LocalCluster(3, lease_seconds=3_600, retry_seconds=3_600, namespaces=namespaces) as cluster:
-        yield cluster
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def raw(cluster: LocalCluster) -> AsyncIterator[Client]:
-    """The runner's own client, which reads and writes the stored bytes."""
-    async with Client(cluster.addresses, timeout=WAIT_SECONDS) as client:
-        yield client
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def client(adapter: Adapter, cluster: LocalCluster) -> AsyncIterator[Adapter]:
-    async with adapter.opened(cluster.addresses[0]):
-        yield adapter
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def clients(adapters: list[Adapter], cluster: LocalCluster) -> AsyncIterator[list[Adapter]]:
-    async with AsyncExitStack() as stack:
-        yield [await stack.enter_async_context(each.opened(cluster.addresses[0])) for each in adapters]
-
-
-async def ask_for_lease(raw: Client, key: str) -> pb.GetResponse:
-    request = pb.GetRequest(key=key, lease=pb.LeaseOptions())
-    return await raw.nodes.at(raw.nodes.targets[0]).cache.Get(request, timeout=WAIT_SECONDS)
-
-
-async def take_lease(raw: Client, key: str) -> bytes:
-    """Waits until the runner gets the key's lease, and returns its token."""
-    async for _ in polling():
-        if token := (await ask_for_lease(raw, key)).lease_token:
-            break
-    return token
-
-
-async def until_stored(raw: Client, key: str, outcome: str, value: bytes | None = None) -> None:
-    async for _ in polling():
-        found = await raw.lookup(key)
-        if found.outcome.name == outcome and value in (None, found.value):
-            break
 
 
 async def test_set_get_touch_and_delete(client: Adapter, raw: Client, key: str) -> None:
@@ -115,6 +63,7 @@ async def test_a_bad_call_does_not_fail_its_batch(client: Adapter, key: str) -> 
         (client("get", key=f"{{{key}}}" + "é" * 512), "INVALID_ARGUMENT"),
         (client("set", key=key, value=1, tags=["a" * 129]), "INVALID_ARGUMENT"),
         (client("set", key=key, value=1, ttl_ms=10**12), "INVALID_ARGUMENT"),
+        (client("set", key=key, value=1, ttl_ms=-5), "INVALID_ARGUMENT"),
         (client("set_many", values={key: "Ada"}), "None"),
         (client("increment", key=key, delta="1"), "NOT_A_COUNTER"),
         (client("increment", key=f"{{{key}}}", delta="1"), "1"),
@@ -205,15 +154,43 @@ async def test_languages_read_each_others_values(clients: list[Adapter], raw: Cl
         await raw.delete_many(values)
 
 
-async def test_languages_share_a_cached_absence(clients: list[Adapter], raw: Client, key: str) -> None:
-    for loader in clients:
-        call = loader("get_or_load", key=key, ttl_ms=1, absent_ttl_ms=HOUR_MS)
-        await loader.finish_load(value=None)
-        assert await call is None
-        await until_stored(raw, key, "ABSENT")
-        for reader, operation in product(clients, ["get", "get_or_load"]):
-            assert await reader(operation, key=key) is None
-        await raw.delete(key)
+async def test_a_miss_an_absence_and_an_undecodable_value_differ(
+    client: Adapter, raw: Client, key: str
+) -> None:
+    assert await client("lookup", key=key) == "miss"
+    call = client("get_or_load", key=key, absent_ttl_ms=HOUR_MS)
+    await client.finish_load(value=None)
+    await call
+    await until_stored(raw, key, "ABSENT")
+    assert await client("lookup", key=key) == "absent"
+    for stored in (b"no JSON", b"", b'"\xff"'):
+        await raw.set(key, stored)
+        with pytest.raises(CallError, match="UNDECODABLE_VALUE"):
+            await client("lookup", key=key)
+
+
+async def test_a_64_bit_id_is_kept_or_refused(client: Adapter, raw: Client, key: str) -> None:
+    for stored, may_fail in (
+        (b'{"id":1234567890123456789}', True),
+        (b'["\\"1234567890123456789",9007199254740991,0.1234567890123456]', False),
+    ):
+        await raw.set(key, stored)
+        [result] = await asyncio.gather(client("copy", key=key, to=f"{key}:copy"), return_exceptions=True)
+        is_refused = may_fail and str(result).startswith("UNDECODABLE_VALUE")
+        assert is_refused or await raw.get(f"{key}:copy") == stored, result
+
+
+async def test_protobuf_messages_keep_their_bytes(client: Adapter, raw: Client, key: str) -> None:
+    for message in (Attempt(request_id=2**62 + 1, timeout_ms=7), Attempt()):
+        await raw.set(key, message.SerializeToString())
+        await client("copy", key=key, to=f"{key}:copy", message=True)
+        assert await raw.get(f"{key}:copy") == message.SerializeToString()
+
+
+async def test_a_mistaken_time_to_live_is_refused(client: Adapter, key: str) -> None:
+    with pytest.raises(CallError, match="INVALID_ARGUMENT"):
+        await client("mistaken_set", key=key)
+    assert await client("get", key=key) is None
 
 
 async def test_languages_share_counters_and_rate_limits(clients: list[Adapter], key: str) -> None:
@@ -222,93 +199,6 @@ async def test_languages_share_counters_and_rate_limits(clients: list[Adapter], 
     calls = (each("rate_limit", key=f"{key}:rate", limit=5, period_ms=HOUR_MS) for each in clients * 10)
     allowed = [decision["remaining"] for decision in await asyncio.gather(*calls) if decision["allowed"]]
     assert sorted(allowed) == [0, 1, 2, 3, 4]
-
-
-async def test_an_undecodable_value_is_loaded_again(client: Adapter, raw: Client, key: str) -> None:
-    await raw.set(key, b"no JSON")
-    call = client("get_or_load", key=key)
-    await client.finish_load(value=1)
-    assert await call == 1
-    await until_stored(raw, key, "HIT", b"1")
-
-
-async def test_a_loader_learns_of_a_recent_change(client: Adapter, key: str) -> None:
-    for name in (f"settling:{key}", key):
-        await client("delete", key=name)
-        call = client("get_or_load", key=name)
-        await client.finish_load(value=1)
-        assert (await call, client.recently_changed) == (1, name != key)
-
-
-async def test_300_callers_share_a_load_that_outlasts_its_lease(clients: list[Adapter], raw: Client) -> None:
-    keys = {holder: f"renewed:{holder}" for holder in clients}
-    calls = {holder: [holder("get_or_load", key=keys[holder])] for holder in clients}
-    loads = {holder: await holder.next_load() for holder in clients}
-    for holder in clients:
-        calls[holder] += [each("get_or_load", key=keys[holder]) for each in (clients * 300)[1:300]]
-    await take_lease(raw, "renewed:never")
-    await take_lease(raw, "renewed:never")  # So a lease that began after theirs has expired.
-    for holder in clients:
-        assert not (await ask_for_lease(raw, keys[holder])).lease_token, holder
-        await holder("loaded", call=loads[holder], value=holder.language)
-        assert holder.loads.empty(), holder
-        assert await asyncio.gather(*calls[holder]) == [holder.language] * 300
-
-
-async def test_a_stale_value_is_served_during_its_refresh(client: Adapter, raw: Client, key: str) -> None:
-    await client("set", key=key, value=1, ttl_ms=1, stale_ms=HOUR_MS)
-    await until_stored(raw, key, "STALE")
-    assert [await client("get_or_load", key=key, tags=[key]) for _ in range(3)] == [1, 1, 1]
-    await client.finish_load(value=2)
-    await until_stored(raw, key, "HIT", b"2")
-    assert await client("invalidate_tag", tag=key) == 1
-
-
-async def test_a_failed_load_falls_back_to_the_old_value(client: Adapter, raw: Client, key: str) -> None:
-    for outcome in ({"value": 1}, {"error": "no database"}):
-        await until_stored(raw, key, "MISS")
-        call = client("get_or_load", key=key, ttl_ms=1, stale_if_error_ms=HOUR_MS)
-        await client.finish_load(**outcome)
-        assert await call == 1
-
-
-async def test_a_failed_load_is_reported_to_others(client: Adapter, raw: Client, key: str) -> None:
-    call = client("get_or_load", key=key)
-    await client.finish_load(error="世" * 1_000)  # More than a node accepts.
-    with pytest.raises(CallError, match="LOADER_ERROR"):
-        await call
-    # Loads are only paused if the client has reported the first of two failures.
-    second = pb.ReleaseLeaseRequest(key=key, lease_token=await take_lease(raw, key), error="no database")
-    await raw.nodes.at(raw.nodes.targets[0]).cache.ReleaseLease(second)
-    with pytest.raises(CallError, match=r"LOAD_FAILED.*no database"):
-        await client("get_or_load", key=key)
-
-
-@pytest.mark.parametrize(("operation", "argument"), [("delete", "key"), ("invalidate_tag", "tag")])
-async def test_a_load_from_before_an_invalidation_is_neither_shared_nor_cached(
-    client: Adapter, raw: Client, key: str, operation: str, argument: str
-) -> None:
-    before = client("get_or_load", key=key, tags=[key])
-    load = await client.next_load()
-    await client(operation, **{argument: key})
-    after = client("get_or_load", key=key, tags=[key])
-    await client("get", key=key)  # Gives `after` time to join the load, wrongly.
-    await client("loaded", call=load, value=1)
-    await client.finish_load(value=2)
-    assert await after == 2
-    assert await before in (1, 2)
-    await until_stored(raw, key, "HIT", b"2")
-
-
-async def test_a_cancelled_caller_does_not_fail_the_others(client: Adapter, raw: Client, key: str) -> None:
-    await take_lease(raw, key)
-    first, second = client("get_or_load", key=key), client("get_or_load", key=key)
-    await client("get", key=key)
-    await client("cancel", call=first.id)
-    with pytest.raises(CallError, match="CANCELLED"):
-        await first
-    await raw.set(key, b"1")
-    assert await second == 1
 
 
 async def test_locks_are_renewed_and_exclude_all_languages(
@@ -333,3 +223,14 @@ async def test_a_lost_lock_is_left_to_its_new_holder(client: Adapter, raw: Clien
     await raw.set(key, b"another holder")
     assert await client("unlock", key=key) is False
     assert await raw.get(key) == b"another holder"
+
+
+async def test_a_cancelled_call_leaves_no_lock(client: Adapter, key: str) -> None:
+    for _ in range(10):
+        call = client("lock", key=key, ttl_ms=HOUR_MS, wait=True)
+        await client("cancel", call=call.id)
+        with suppress(CallError):
+            await call
+            await client("unlock", key=key)
+    assert await client("lock", key=key, ttl_ms=HOUR_MS, wait=True)
+    await client("unlock", key=key)
