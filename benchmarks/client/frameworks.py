@@ -1,7 +1,8 @@
 """Services on four web frameworks while their only node is frozen: `python -m benchmarks frameworks`.
 
 Each installs its client as a user would, so this needs Go, npm and the network. A request has a deadline of
-500 ms, and its query takes 20 ms. Exits with 1 if a response is wrong, or later than its deadline allows.
+500 ms, and its query takes 20 ms. Exits with 1 if a response is wrong or late, or if an outage still
+fails requests or costs them over 10 ms after five seconds.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ SOURCES = Path(__file__).with_name("services")
 QUERY_SECONDS = 0.02
 LATEST_SECONDS = 0.55
 """The deadline, and some time to send the error."""
+MAX_COST_SECONDS = 0.01
 HEALTHY, FROZEN, NOTICED, RESUMED, END = 1, 5, 10, 15, 20
 """The seconds at which the phases begin. The first one warms the service up."""
 CALLERS = 8
@@ -127,7 +129,8 @@ def main() -> None:
             counts = len(responses), wrong, sum(each.has_failed for each in responses)
             times = (f"{seconds * 1_000:.1f}" for seconds in (slowest, hit, cost))
             print_row(name, *map(str, counts), *times, str(sum(each.has_failed for each in outage)))
-            is_sound &= not wrong and slowest <= LATEST_SECONDS
+            is_sound &= not wrong and slowest <= LATEST_SECONDS and cost <= MAX_COST_SECONDS
+            is_sound &= not any(each.has_failed for each in outage)
     sys.exit(not is_sound)
 
 

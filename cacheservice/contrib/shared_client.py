@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -108,6 +109,9 @@ class SharedClient:
         except CacheServiceError as error:
             self.failed(error, began)
             return fallback
+        except asyncio.CancelledError:
+            self._circuit.cancelled(began)
+            raise
         self._circuit.succeeded()
         return result
 

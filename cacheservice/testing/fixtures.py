@@ -33,8 +33,9 @@ class _TidyClient(SyncClient):
     locks: list[SyncLock]
 
     def lock(self, *arguments: Any, **options: Any) -> SyncLock:
-        self.locks.append(super().lock(*arguments, **options))
-        return self.locks[-1]
+        lock = super().lock(*arguments, **options)
+        self.locks.append(lock)
+        return lock
 
 
 @pytest.fixture
@@ -57,11 +58,11 @@ def sync_cache(cacheservice_cluster: LocalCluster) -> Iterator[SyncClient]:
         client.locks = []
         earlier = set(threading.enumerate())
         yield client
-        for queue in client._unsaved.queues():
-            queue.close()
         for lock in client.locks:
             if lock._claim is not None:
                 lock.release()
+        for queue in client._unsaved.queues():
+            queue.close()
     for thread in set(threading.enumerate()) - earlier:
         if thread.name == LOCK_THREAD:
             thread.join(1)  # It may be that of another client.

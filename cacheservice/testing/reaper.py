@@ -7,6 +7,7 @@ from functools import cache
 
 # A group with a paused member gets SIGHUP when it is orphaned.
 _SCRIPT = "trap '' HUP; read -r _; kill -s KILL 0"
+_held_open: list[int] = []
 
 
 def doomed_group() -> int:
@@ -20,7 +21,8 @@ def doomed_group() -> int:
 
 @cache
 def _start_reaper(_process: int, _session: int) -> int:
-    watched, _held_open = os.pipe()
+    watched, held_open = os.pipe()
+    _held_open.append(held_open)
     try:
         streams = [
             (os.POSIX_SPAWN_DUP2, watched, 0),
@@ -30,3 +32,12 @@ def _start_reaper(_process: int, _session: int) -> int:
         return os.posix_spawn("/bin/sh", ["sh", "-c", _SCRIPT], {}, file_actions=streams, setpgroup=0)
     finally:
         os.close(watched)
+
+
+def _let_go() -> None:
+    """Keeps a forked worker that survives its parent from keeping the parent's nodes."""
+    while _held_open:
+        os.close(_held_open.pop())
+
+
+os.register_at_fork(after_in_child=_let_go)

@@ -161,6 +161,18 @@ async def test_a_load_in_the_background_outlives_its_call(client: Adapter, raw: 
     assert client.stops.empty()
 
 
+async def test_the_failure_of_a_load_in_the_background_counts(client: Adapter, raw: Client, key: str) -> None:
+    call = client("get_or_load", key=key, background=True)
+    await client.next_load()
+    await client("cancel", call=call.id)
+    await asyncio.gather(call, return_exceptions=True)
+    await client("loaded", call=call.id, error="no database")
+    second = pb.ReleaseLeaseRequest(key=key, lease_token=await take_lease(raw, key), error="still none")
+    await raw.nodes.at(raw.nodes.targets[0]).cache.ReleaseLease(second)
+    with pytest.raises(CallError, match="LOAD_FAILED"):  # Only a second failure pauses the loads.
+        await client("get_or_load", key=key)
+
+
 async def test_a_caller_that_tries_again_after_an_error_loads_again(client: Adapter, key: str) -> None:
     failing = client("get_or_load", key=key)
     await client.finish_load(error="no database")

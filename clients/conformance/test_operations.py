@@ -171,7 +171,7 @@ async def test_a_miss_an_absence_and_an_undecodable_value_differ(
 
 async def test_a_64_bit_id_is_kept_or_refused(client: Adapter, raw: Client, key: str) -> None:
     for stored, may_fail in (
-        (b'{"id":1234567890123456789}', True),
+        (b'{"id":1234567890123456789}', client.language != "python"),
         (b'["\\"1234567890123456789",9007199254740991,0.1234567890123456]', False),
     ):
         await raw.set(key, stored)

@@ -66,13 +66,13 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
-	silence := c.silence()
+	outage := c.outageError()
 	var heldBack error
-	if silence == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.renewal }) {
+	if outage == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.renewal }) {
 		heldBack = c.abandoned.wait(ctx)
 	}
 	for _, call := range calls {
-		if call.err = cmp.Or(checkText("key", call.key, maxKeyBytes), silence); call.err == nil && call.attempt != nil {
+		if call.err = cmp.Or(checkText("key", call.key, maxKeyBytes), outage); call.err == nil && call.attempt != nil {
 			call.err = heldBack
 		}
 		call.finished = call.err != nil
@@ -195,7 +195,7 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 	if parent := traceparent(ctx); parent != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", parent)
 	}
-	if err := c.silence(); err != nil {
+	if err := c.outageError(); err != nil {
 		return err
 	}
 	var err, reason error

@@ -100,8 +100,8 @@ func (c *cluster) isDown() bool {
 	return !slices.ContainsFunc(c.view.Load().nodes, func(n *node) bool { return !n.down.Load() })
 }
 
-// silence returns an error if all nodes are down, and a call would wait for one of them. The probes end that state.
-func (c *cluster) silence() error {
+// outageError returns an error if all nodes are down, and a call would wait for one of them. The probes end that state.
+func (c *cluster) outageError() error {
 	if !c.isDown() || c.life.Err() != nil {
 		return nil
 	}

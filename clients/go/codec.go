@@ -19,8 +19,9 @@ type Codec[T any] interface {
 
 // Typed returns a view that stores values as JSON, which the Python and TypeScript clients can read.
 //
-// A value that JSON would change is refused with [ErrInvalidArgument]: one with a non-zero unexported field that lacks
-// the tag `json:"-"`, a non-nil interface with methods, text that is not UTF-8, or an integer beyond 2^53 in an any.
+// A value that JSON would change is refused with [ErrInvalidArgument]: one with a non-zero unexported or hidden field that
+// lacks the tag `json:"-"`, a non-nil interface with methods, text that is not UTF-8, or an integer in an any whose
+// digits a float64 would change.
 // Types with MarshalJSON or MarshalText come back as these write them, and an any comes back as JSON's own types.
 func Typed[T any](client *Client) Cache[T] { return WithCodec(client, jsonCodec[T]{}) }
 

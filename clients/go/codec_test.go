@@ -15,7 +15,15 @@ import (
 	pb "cacheservice/v1"
 )
 
-type audit struct{ By string }
+type audit struct {
+	By string
+	ID int
+}
+
+type event struct {
+	time.Time
+	Name string
+}
 
 type order struct {
 	audit
@@ -30,7 +38,7 @@ type order struct {
 
 func TestValueComesBackAsItWas(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
-		want := order{audit: audit{"Ada"}, ID: 1<<62 + 1, At: time.Unix(5, 0).UTC(), Total: big.NewInt(7), Extra: map[string]any{"n": 0.1 + 1e15}}
+		want := order{audit: audit{By: "Ada"}, ID: 1<<62 + 1, At: time.Unix(5, 0).UTC(), Total: big.NewInt(7), Extra: map[string]any{"n": 0.1 + 1e15}}
 		given := want
 		given.cached = 1
 		must(Typed[order](f.client).Set(f.ctx, f.key, given))
@@ -41,11 +49,14 @@ func TestValueComesBackAsItWas(t *testing.T) {
 func TestValueThatJSONWouldChangeIsRefused(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
 		for why, value := range map[string]order{
-			"interface error":  {Problem: errors.New("declined")},
-			"unexported field": {internal: 1},
-			"not UTF-8":        {audit: audit{"\xff"}},
-			"would round it":   {Extra: map[string]any{"id": []int64{1<<62 + 1}}},
-			"use Proto":        {Extra: map[string]any{"request": &pb.GetRequest{}}},
+			"interface error":   {Problem: errors.New("declined")},
+			"unexported field":  {internal: 1},
+			"not UTF-8":         {audit: audit{By: "\xff"}},
+			"would round it":    {Extra: map[string]any{"id": []int64{1<<62 + 1}}},
+			"hidden field":      {audit: audit{ID: 1}},
+			"only the embedded": {Extra: map[string]any{"event": event{time.Unix(5, 0), "paid"}}},
+			"big.Int":           {Extra: map[string]any{"total": *big.NewInt(7)}},
+			"use Proto":         {Extra: map[string]any{"request": &pb.GetRequest{}}},
 		} {
 			loads := 0
 			_, err := Typed[order](f.client).GetOrLoad(f.ctx, why, func(context.Context) (order, error) { loads++; return value, nil })

@@ -37,9 +37,9 @@ type loads struct {
 
 // flight is a load, or the wait for that of another process. One caller of the key leads it, and the others share it.
 type flight struct {
-	done      chan struct{} // The other fields may be read once it is closed.
-	hasLanded bool
-	successor *flight // Has replaced this one.
+	done       chan struct{} // The other fields may be read once it is closed.
+	isFinished bool
+	successor  *flight // Has replaced this one.
 	outcome
 }
 
@@ -50,6 +50,11 @@ type outcome struct {
 	uncached    bool      // Loaded during an outage. Callers that cannot reach the cache either ignore the cutoff.
 	isAbandoned bool      // The leader has left, so another caller must lead.
 	isOwn       bool      // It is from this caller's loader, so the cutoff does not apply.
+}
+
+// isCurrentFor reports whether a caller that began at this time may use another's outcome.
+func (o outcome) isCurrentFor(began time.Time, isInOutage bool) bool {
+	return !o.isAbandoned && (o.cutoff.IsZero() || !began.After(o.cutoff) || o.uncached && isInOutage)
 }
 
 func outcomeOf(found pb.GetOutcome, data []byte, cutoff time.Time) outcome {
@@ -69,27 +74,34 @@ func newLoads(c *cluster, timeout time.Duration) *loads {
 
 func newFlight() *flight { return &flight{done: make(chan struct{})} }
 
-// board returns the key's flight. It adds one if there is none, or if replace is true. The caller must land a new one.
-func (l *loads) board(key string, replace bool) (f *flight, isNew bool) {
+// joinOrStart returns the key's flight. It adds one if there is none, which the caller must finish.
+func (l *loads) joinOrStart(key string) (f *flight, isNew bool) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	current := l.flights[key]
-	if current != nil && !replace {
-		return current, false
+	if l.flights[key] == nil {
+		l.flights[key], isNew = newFlight(), true
 	}
-	f = newFlight()
-	if l.flights[key] = f; current != nil {
-		current.successor = f
-	}
-	return f, true
+	return l.flights[key], isNew
 }
 
-// land ends the flight with the outcome unless it has ended, and returns that outcome.
-func (l *loads) land(key string, f *flight, result outcome) outcome {
+// replace adds a flight, which the caller must finish.
+func (l *loads) replace(key string) *flight {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	if !f.hasLanded {
-		f.outcome, f.hasLanded = result, true
+	f := newFlight()
+	if current := l.flights[key]; current != nil {
+		current.successor = f
+	}
+	l.flights[key] = f
+	return f
+}
+
+// finish ends the flight with the outcome unless it has ended, and returns that outcome.
+func (l *loads) finish(key string, f *flight, result outcome) outcome {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if !f.isFinished {
+		f.outcome, f.isFinished = result, true
 		close(f.done)
 	}
 	if l.flights[key] == f {

@@ -40,6 +40,9 @@ func Over(d time.Duration) InvalidateOption { return func(p *pattern) { p.over =
 
 func (p pattern) with(options []InvalidateOption) (pattern, error) {
 	for _, apply := range options {
+		if apply == nil {
+			return p, invalid("option", "an InvalidateOption", "nil")
+		}
 		apply(&p)
 	}
 	if p.over != 0 && (p.over < time.Second || p.over > time.Hour) {
@@ -57,6 +60,9 @@ func (c *cluster) invalidate(ctx context.Context, p pattern, rpc invalidation) (
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	defer c.loads.forgetPrefix(p.prefix)
+	if err := c.outageError(); err != nil {
+		return 0, err
+	}
 	if err := c.abandoned.wait(ctx); err != nil {
 		return 0, err
 	}

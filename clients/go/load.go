@@ -29,9 +29,9 @@ const (
 
 // A Loader reads a value from its origin, such as a database. It returns [ErrNotFound] if there is none.
 //
-// It runs in the goroutine that has called [Cache.GetOrLoad], so it may use the request's memory and transaction. Its
-// context ends with the caller's, after Config.LoadTimeout, or when the client is closed. It should then return, and
-// its result is discarded. A panic becomes an error.
+// It runs in the goroutine that has called [Cache.GetOrLoad], so it may use the request's memory and transaction, unless
+// the call has [InBackground]. Its context ends with the caller's, after Config.LoadTimeout, or when the client is
+// closed. It should then return, and its result is discarded. A panic becomes an error.
 type Loader[T any] func(ctx context.Context) (T, error)
 
 // RecentlyChanged tells a [Loader], from its context, whether its key may have been deleted or invalidated within the
@@ -157,17 +157,17 @@ func (l load) get(ctx context.Context) ([]byte, error) {
 		case err != nil && (ctx.Err() != nil || !isOutage(err)):
 			return nil, err
 		case err != nil:
-			result = l.share(ctx, waiting, false, l.withoutCache)
+			result = l.joinOr(ctx, waiting, l.withoutCache)
 		case found.outcome != pb.GetOutcome_GET_OUTCOME_MISS:
 			result = l.refresh(ctx, found.lease, outcomeOf(found.outcome, found.data, began))
 			return result.data, result.err
 		case found.lease != nil:
-			result = l.share(ctx, waiting, true, l.under(found.lease))
+			result = l.loadUnder(ctx, waiting, found.lease)
 		case round == 0 && found.failure != nil && !found.failure.MayWait && pause <= maxRetryPause+time.Millisecond:
 			sleep(ctx, pause)
 			continue
 		default:
-			result = l.share(ctx, waiting, false, l.waitForOthers)
+			result = l.joinOr(ctx, waiting, l.waitForOthers)
 		}
 		switch {
 		case result.isOwn:
@@ -177,7 +177,7 @@ func (l load) get(ctx context.Context) ([]byte, error) {
 		case result.isAbandoned && waiting.Err() != nil:
 			result = l.alone(ctx)
 			return result.data, result.err
-		case !result.isAbandoned && (result.cutoff.IsZero() || !began.After(result.cutoff) || result.uncached && err != nil):
+		case result.isCurrentFor(began, err != nil):
 			return bytes.Clone(result.data), result.err
 		}
 	}
@@ -202,15 +202,30 @@ func (l load) read(ctx context.Context) (reading, error) {
 // work leads a flight, and returns the outcome for its own caller. It waits for other loads only until waiting ends.
 type work func(ctx, waiting context.Context, f *flight) outcome
 
-// share returns the outcome of the key's flight. This caller leads a new one if there is none, or if replace is true.
-func (l load) share(ctx, waiting context.Context, replace bool, lead work) outcome {
-	f, isNew := l.board(l.key, replace)
+// loadUnder leads a new flight with the lease.
+func (l load) loadUnder(ctx, waiting context.Context, lease *pb.LeaseAt) outcome {
+	f := l.replace(l.key)
+	return l.share(ctx, waiting, f, func(ctx, _ context.Context, f *flight) outcome { return l.runLoader(ctx, lease, f) })
+}
+
+// joinOr shares the key's flight, or leads a new one with the work.
+func (l load) joinOr(ctx, waiting context.Context, lead work) outcome {
+	f, isNew := l.joinOrStart(l.key)
+	if !isNew {
+		lead = nil
+	}
+	return l.share(ctx, waiting, f, lead)
+}
+
+// share returns the flight's outcome. This caller leads it, unless lead is nil.
+func (l load) share(ctx, waiting context.Context, f *flight, lead work) outcome {
+	isNew := lead != nil
 	var result outcome
 	if isNew && !l.options.inBackground {
 		result = lead(ctx, waiting, f)
 	} else {
 		if isNew {
-			ctx := context.WithoutCancel(ctx)
+			ctx := detached(ctx)
 			go lead(ctx, ctx, f)
 		}
 		if !await(waiting, f.done) {
@@ -231,7 +246,7 @@ func (l load) refresh(ctx context.Context, lease *pb.LeaseAt, cached outcome) ou
 	switch {
 	case lease == nil:
 	case !l.options.inBackground:
-		result := l.share(ctx, ctx, true, l.under(lease))
+		result := l.loadUnder(ctx, ctx, lease)
 		if ctx.Err() == context.Canceled {
 			return outcome{err: ctx.Err()}
 		}
@@ -239,11 +254,11 @@ func (l load) refresh(ctx context.Context, lease *pb.LeaseAt, cached outcome) ou
 			return outcome{data: bytes.Clone(result.data), err: result.err}
 		}
 	case l.refreshes.tryAcquire(): // No caller waits for these, so a slow origin would otherwise get ever more loads.
-		f, _ := l.board(l.key, true)
+		f := l.replace(l.key)
 		go func(ctx context.Context) {
 			defer l.refreshes.release()
-			l.under(lease)(ctx, ctx, f)
-		}(context.WithoutCancel(ctx))
+			l.runLoader(ctx, lease, f)
+		}(detached(ctx))
 	default:
 		go l.cluster.release(l.cluster.life, l.key, lease.Token, "")
 	}
@@ -259,29 +274,29 @@ func (l load) waitForOthers(ctx, waiting context.Context, f *flight) outcome {
 		l.noteThrottling(failure)
 		switch {
 		case err != nil && (hasEnded(waiting) || l.life.Err() != nil):
-			return l.land(l.key, f, outcome{isAbandoned: true})
+			return l.finish(l.key, f, outcome{isAbandoned: true})
 		case isOutage(err):
 			return l.withoutCache(ctx, waiting, f)
 		case err != nil:
-			return l.land(l.key, f, outcome{err: err})
+			return l.finish(l.key, f, outcome{err: err})
 		case found.Outcome != pb.GetOutcome_GET_OUTCOME_MISS:
 			if len(found.LeaseToken) > 0 { // The next caller refreshes the value.
 				go l.cluster.release(l.cluster.life, l.key, found.LeaseToken, "")
 			}
-			return l.land(l.key, f, outcomeOf(found.Outcome, found.Value, asked))
+			return l.finish(l.key, f, outcomeOf(found.Outcome, found.Value, asked))
 		case len(found.LeaseToken) > 0:
-			return l.under(&pb.LeaseAt{Token: found.LeaseToken, LeaseMs: found.LeaseMs, RecentlyChanged: found.RecentlyChanged})(ctx, waiting, f)
+			return l.runLoader(ctx, &pb.LeaseAt{Token: found.LeaseToken, LeaseMs: found.LeaseMs, RecentlyChanged: found.RecentlyChanged}, f)
 		case failure != nil && !failure.MayWait:
 			metadata := map[string]string{"retry_after_ms": strconv.Itoa(int(failure.RetryAfterMs))}
-			return l.land(l.key, f, outcome{err: &Error{codes.Aborted, "LOAD_FAILED", "another caller's load failed: " + failure.Error, metadata}})
+			return l.finish(l.key, f, outcome{err: &Error{codes.Aborted, "LOAD_FAILED", "another caller's load failed: " + failure.Error, metadata}})
 		}
 		sleep(waiting, backoff(round)-time.Since(asked)) // A node with too many waiting callers responds at once.
 	}
-	return l.land(l.key, f, outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v", l.timeout))})
+	return l.finish(l.key, f, outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v", l.timeout))})
 }
 
 func (l load) askForLease(ctx context.Context) (found *pb.GetResponse, err error) {
-	patience := max(l.patience, minAttempt)
+	patience := max(l.cluster.patience(ctx), minAttempt)
 	wait := min(leaseWait, patience/2)
 	ctx, cancel := context.WithTimeout(ctx, wait+patience)
 	defer cancel()
@@ -300,11 +315,11 @@ func (l load) askForLease(ctx context.Context) (found *pb.GetResponse, err error
 }
 
 // withoutCache loads during an outage, unless the nodes have been protecting the origin.
-func (l load) withoutCache(ctx, waiting context.Context, f *flight) outcome {
+func (l load) withoutCache(ctx, _ context.Context, f *flight) outcome {
 	if l.isThrottled() {
-		return l.land(l.key, f, outcome{err: errThrottled})
+		return l.finish(l.key, f, outcome{err: errThrottled})
 	}
-	return l.under(nil)(ctx, waiting, f)
+	return l.runLoader(ctx, nil, f)
 }
 
 // alone loads a value for this caller only.
@@ -316,36 +331,37 @@ func (l load) alone(ctx context.Context) outcome {
 	return result
 }
 
-// under returns the work of calling the loader under a lease, which is nil during an outage. Another goroutine looks
-// after the lease and the flight, so that they end in time even if the loader does not.
-func (l load) under(lease *pb.LeaseAt) work {
-	return func(caller, _ context.Context, f *flight) outcome {
-		ctx, cancel := l.loaderContext(caller, lease)
-		defer cancel()
-		// Frameworks reuse the caller's context once the call has returned.
-		traced := trace.ContextWithSpan(context.Background(), trace.SpanFromContext(caller))
-		loaded := make(chan outcome)
-		if !l.spawn(func() { l.land(l.key, f, l.supervise(ctx, traced, lease, loaded)) }) {
-			return l.land(l.key, f, outcome{isAbandoned: true})
-		}
-		result := outcome{cutoff: time.Now(), uncached: lease == nil}
-		if result.data, result.err = l.callLoader(ctx); hasEnded(ctx) || !send(ctx, loaded, result) {
-			if l.interrupted(caller) != nil {
-				return outcome{isAbandoned: true}
-			}
-			result.data, result.err = nil, l.tooSlow
-			<-ctx.Done()
-		}
-		storing, stop := context.WithTimeout(caller, l.cluster.patience(caller))
-		defer stop()
-		await(storing, f.done)
-		l.land(l.key, f, result) // In case a node hangs.
-		if !f.isAbandoned {
-			result = f.outcome
-		}
-		result.isOwn = true
-		return result
+// runLoader calls the loader under a lease, which is nil during an outage. Another goroutine looks after the lease and
+// the flight, so that they end in time even if the loader does not.
+func (l load) runLoader(caller context.Context, lease *pb.LeaseAt, f *flight) outcome {
+	ctx, cancel := l.loaderContext(caller, lease)
+	defer cancel()
+	traced, loaded := detached(caller), make(chan outcome)
+	if !l.spawn(func() { l.supervise(ctx, traced, lease, f, loaded) }) {
+		return l.finish(l.key, f, outcome{isAbandoned: true})
 	}
+	result := outcome{cutoff: time.Now(), uncached: lease == nil}
+	if result.data, result.err = l.callLoader(ctx); hasEnded(ctx) || !send(ctx, loaded, result) {
+		if l.interrupted(caller) != nil {
+			return outcome{isAbandoned: true}
+		}
+		result.data, result.err = nil, l.tooSlow
+		<-ctx.Done()
+	}
+	storing, stop := context.WithTimeout(caller, l.cluster.patience(caller))
+	defer stop()
+	await(storing, f.done)
+	l.finish(l.key, f, result) // In case a node hangs.
+	if !f.isAbandoned {
+		result = f.outcome
+	}
+	result.isOwn = true
+	return result
+}
+
+// detached returns a context with only the span of ctx. Frameworks reuse a request's context once it has ended.
+func detached(ctx context.Context) context.Context {
+	return trace.ContextWithSpan(context.Background(), trace.SpanFromContext(ctx))
 }
 
 func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Context, context.CancelFunc) {
@@ -364,7 +380,7 @@ func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Con
 //
 // Renewals go on after a refusal, which may only mean that the key's primary was unreachable. The pauses double, and
 // no renewal waits for an earlier one, so a short lease survives the loss of the first.
-func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, loaded <-chan outcome) outcome {
+func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, f *flight, loaded <-chan outcome) {
 	longest := time.Duration(max(lease.GetLeaseMs(), 3)) * time.Millisecond / 3
 	for age, pause := time.Duration(0), min(firstRenewal, longest); ; pause = min(age, longest) {
 		var renewal <-chan time.Time
@@ -377,15 +393,15 @@ func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, l
 			operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Renew{Renew: &pb.HeldLease{Key: l.key, LeaseToken: lease.Token}}}
 			go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
 		case result := <-loaded:
-			return l.end(ctx, lease, result)
+			l.finish(l.key, f, l.end(ctx, lease, result))
+			return
 		case <-loaderContext.Done():
 			if context.Cause(loaderContext) == l.tooSlow {
-				return l.end(ctx, lease, outcome{err: l.tooSlow})
-			}
-			if lease != nil {
+				l.finish(l.key, f, l.end(ctx, lease, outcome{err: l.tooSlow}))
+			} else if l.finish(l.key, f, outcome{isAbandoned: true}); lease != nil {
 				l.cluster.release(ctx, l.key, lease.Token, "")
 			}
-			return outcome{isAbandoned: true}
+			return
 		}
 	}
 }

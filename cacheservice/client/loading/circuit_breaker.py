@@ -44,9 +44,9 @@ class CacheBreaker:
 
     async def read(self, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
         """Returns the result of `read(argument)`, which may be partial; None if the cache is unreachable."""
-        return None if self.is_open else await self.probe(read, argument)
+        return None if self.is_open else await self.call(read, argument)
 
-    async def probe(self, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
+    async def call(self, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
         """Like `read`, but also calls the nodes while the circuit is open."""
         began = time.monotonic()
         try:
@@ -58,14 +58,8 @@ class CacheBreaker:
         except CacheServiceError:
             self.succeeded()
             raise
-        except Exception:
-            raise
-        except BaseException:  # The caller's deadline, which may always come before the client's timeout.
-            if began > self._succeeded_at and time.monotonic() >= self._cancelled_at + IMPATIENT_SECONDS:
-                self._cancelled_at = time.monotonic()
-                self._count_failure(
-                    "callers give up before a node responds", is_news=self._failures >= FAILURES - 1
-                )
+        except BaseException:  # CancelledError, gevent.Timeout, or the exception of a signal handler.
+            self.cancelled(began)
             raise
         self.succeeded()
         return found
@@ -93,6 +87,13 @@ class CacheBreaker:
         if type(error) not in (Unavailable, DeadlineExceeded) or began <= self._succeeded_at:
             return
         self._count_failure(error, is_news=True)
+
+    def cancelled(self, began: float) -> None:
+        """Records a call that ended at its caller's deadline, which may always come before the timeout."""
+        if began > self._succeeded_at and time.monotonic() >= self._cancelled_at + IMPATIENT_SECONDS:
+            self._cancelled_at = time.monotonic()
+            is_last = self._failures >= FAILURES - 1
+            self._count_failure("callers give up before a node responds", is_news=is_last)
 
     def _count_failure(self, reason: object, *, is_news: bool) -> None:
         if is_news and not self._has_warned:

@@ -78,13 +78,6 @@ class Load:
     """The duration of the load, in seconds, at which its lease is renewed next."""
     awaits: list[str] = field(default_factory=list)
     """Keys that this load's loader is waiting for, to detect deadlocks."""
-    is_orphaned: bool = False
-    """Whether the load's caller was cancelled.
-
-    The loader may then fail because the caller's resources are gone, which says nothing about the origin.
-    """
-    has_returned: bool = False
-    """Whether the async loader has returned or raised, and so no longer uses anything of its caller's."""
     is_cached: bool = False
     """Whether a node had stored the value when the load ended."""
     as_of: float = 0

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from inspect import iscoroutinefunction
@@ -109,6 +109,30 @@ def _checked_options(
 
 
 @dataclass(slots=True)
+class _Run:
+    """One call of an async loader."""
+
+    loads: Sequence[Load]
+    has_returned: bool = False
+    is_discarded: bool = False
+    """Whether its caller was cancelled first. Neither its value nor its error can then be trusted."""
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Surrounds the loader. Raises CancelledError for a discarded run, whatever the loader does."""
+        try:
+            with running_loads(self.loads):
+                yield
+        except Exception:
+            if not self.is_discarded:
+                raise
+        finally:
+            self.has_returned = True
+        if self.is_discarded:
+            raise asyncio.CancelledError
+
+
+@dataclass(slots=True)
 class LoadPlan:
     """The state of one read-through call: values found so far, loads to run, and keys to wait for."""
 
@@ -126,8 +150,8 @@ class LoadPlan:
     """Errors of the waits for other callers' loads."""
     called: float | None = None
     """When the call began, in monotonic seconds. It may share any load that began later."""
-    running: dict[asyncio.Task[Any], Sequence[Load]] = field(default_factory=dict)
-    """The tasks in which the call's async loader runs."""
+    runs: dict[asyncio.Task[Any], _Run] = field(default_factory=dict)
+    """The runs of the call's async loader, by their tasks."""
 
     def result(self) -> dict[str, Any]:
         """Returns the values. Raises the first error if there was any."""
@@ -222,14 +246,18 @@ class ReadThrough:
             self._spawn(self._tasks.refreshing, self._refresh(plan.refreshes, loader, options))
         else:
             plan.due += plan.refreshes
+        waiting = (
+            asyncio.create_task(self._load_awaited(plan, loader, options, wait)) if plan.awaited else None
+        )
         try:
-            if plan.awaited:
-                own = self._load(plan, plan.due, loader, options)
-                await asyncio.gather(own, self._load_awaited(plan, loader, options, wait))
-            else:
-                await self._load(plan, plan.due, loader, options)
+            await self._load(plan, plan.due, loader, options)
+            if waiting is not None:
+                await waiting
         except asyncio.CancelledError:
-            await _leave(plan, options)
+            if waiting is not None:
+                waiting.cancel()
+            if not options.background:
+                await _stop_loaders(plan)
             raise
         return plan.result()
 
@@ -497,8 +525,9 @@ class ReadThrough:
     ) -> None:
         if not loads:
             return
-        loading = self._spawn(self._tasks.loading, self._run_loader(loads, loader, options))
-        plan.running[loading] = loads
+        run = _Run(loads)
+        loading = self._spawn(self._tasks.loading, self._run_loader(run, loader, options))
+        plan.runs[loading] = run
         try:
             # A value that has been loaded is stored even if this caller is cancelled.
             plan.found |= await shield_quietly(loading)
@@ -512,12 +541,11 @@ class ReadThrough:
             else:
                 plan.errors.append(error)
 
-    async def _run_loader(
-        self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions
-    ) -> dict[str, Any]:
+    async def _run_loader(self, run: _Run, loader: ManyLoader, options: CachingOptions) -> dict[str, Any]:
+        loads = run.loads
         try:
             unsaved, keys = self._unsaved.split([load.key for load in loads], self._values)
-            with running_loads(loads), _discarding(loads, options):
+            with run.calling():
                 values = merged(await loader(keys) if keys else {}, unsaved)
         except Exception as error:
             fallback = await self.abort(loads, error)
@@ -527,14 +555,14 @@ class ReadThrough:
         except GeneratorExit:
             raise  # The event loop was closed, and nothing can be awaited.
         except BaseException:
-            if not _is_discarded(loads, options):
+            if not run.is_discarded:
                 await self.abort(loads, None)
             raise
         return await self.settle(loads, values, options)
 
     async def _refresh(self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions) -> None:
         try:
-            await self._run_loader(loads, loader, options)
+            await self._run_loader(_Run(loads), loader, options)
         except Exception as error:
             _log.warning("could not refresh %s: %r", _format_keys(loads), error)
 
@@ -547,37 +575,20 @@ class ReadThrough:
         return task
 
 
-async def _leave(plan: LoadPlan, options: CachingOptions) -> None:
-    """Stops the loaders of a cancelled call, and waits for them. Their leases are released at once."""
-    running = {task: loads for task, loads in plan.running.items() if not loads[0].has_returned}
-    for task, loads in running.items():
-        for load in loads:
-            load.is_orphaned = True
-            if not options.background:
-                load.abandon()
-        if not options.background:
-            task.cancel()
-    if running and not options.background:
-        await asyncio.wait(running)
+async def _stop_loaders(plan: LoadPlan) -> None:
+    """Cancels the loaders of a cancelled call, releases their leases at once, and waits for their end.
 
-
-def _is_discarded(loads: Sequence[Load], options: CachingOptions) -> bool:
-    return loads[0].is_orphaned and not options.background
-
-
-@contextmanager
-def _discarding(loads: Sequence[Load], options: CachingOptions) -> Iterator[None]:
-    """Surrounds a loader. If its call was cancelled, this raises CancelledError, whatever the loader does."""
-    try:
-        yield
-    except Exception:
-        if not _is_discarded(loads, options):
-            raise
-    finally:
-        for load in loads:
-            load.has_returned = True
-    if _is_discarded(loads, options):
-        raise asyncio.CancelledError
+    Like a TaskGroup, it outlasts further cancellations, which AnyIO sends in each turn of the event loop.
+    """
+    running = {task for task, run in plan.runs.items() if not run.has_returned}
+    for task in running:
+        plan.runs[task].is_discarded = True
+        for load in plan.runs[task].loads:
+            load.abandon()
+        task.cancel()
+    while not all(task.done() for task in running):
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait(running)
 
 
 def _decode(values: Values[Any], key: str, data: bytes | None) -> Any:

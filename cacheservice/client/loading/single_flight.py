@@ -195,7 +195,7 @@ class SingleFlight:
     async def _probe(self, key: str) -> None:
         """Closes the circuit if a node responds. No caller waits for that."""
         with suppress(CacheServiceError):
-            if isinstance(found := await self.circuit.probe(self._backend.read, key), LeasedRead):
+            if isinstance(found := await self.circuit.call(self._backend.read, key), LeasedRead):
                 self.release_lease(key, found.token)
 
     def unleased(self, keys: Iterable[str], *, in_outage: bool = False) -> Acquired:
@@ -355,8 +355,6 @@ class SingleFlight:
         Returns the stale entry to use instead, if there is one. Callers that wait in this process get that
         entry, or else the error; without either, one of them loads.
         """
-        if load.is_orphaned:
-            error = None
         sent = time.monotonic()
         fallback = await self._leases.release(load.key, load.token, error)
         self._end(load)

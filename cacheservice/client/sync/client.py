@@ -659,7 +659,7 @@ class SyncClient(Generic[Value]):
                 failed = self._commands._failed_invalidations
                 # The coordinator that has failed may be the only target.
                 client = with_members(self._new_client, self._commands.nodes.members if failed else None)
-                client.loads.circuit = self._commands.circuit
+                client.loads.circuit = client.collection_loads.circuit = self._commands.circuit
                 client._failed_invalidations = failed
                 background = Background(client, background)
                 # In this order: a signal handler may fork the process between any two lines.

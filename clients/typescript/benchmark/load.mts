@@ -1,4 +1,4 @@
-// The callers of `python -m benchmarks typescript`: node load.js cacheservice|ioredis ADDRESS get|set CALLERS
+// The callers of `python -m benchmarks typescript`: node load.mjs cacheservice|ioredis ADDRESS get|set CALLERS
 // Each line of input is the length of a turn in seconds, and is answered with that turn's figures in JSON.
 
 import { createInterface } from "node:readline";

@@ -61,6 +61,8 @@ interface Core {
 /**
  * The operations on values of type `T`. Keys are 1 to 1,024 bytes of UTF-8. All methods may reject with a CacheError.
  * Concurrent calls have no order, so await a write before a call that depends on it.
+ *
+ * `surplus` takes no arguments. It lets a method refuse those that JavaScript would ignore, as in `set(k, v, "EX", 60)`.
  */
 export class Cache<T = unknown> {
   readonly #values: Values<T>;
@@ -367,8 +369,9 @@ export class Client extends Cache implements AsyncDisposable {
    * Returns a generated client, such as CollectionServiceClient, on the connection to the key's primary or another
    * healthy node. Its calls do not fail over, so get a new one for each use. Do not close it.
    */
-  stub<S>(service: Service<S>, key = "", { signal }: CallOptions = {}): Promise<S> {
-    const { router } = this.core;
+  async stub<S>(service: Service<S>, key = "", options: CallOptions = {}): Promise<S> {
+    check.options(options, FIELDS.call);
+    const [{ router }, signal] = [this.core, check.signal(options.signal)];
     return router
       .unary<pb.CacheServiceClient>(String(key), Effect.None, { signal }, (stub, _, __, done) => done(null, stub))
       .then((stub) => router.cluster.stub(service, stub));

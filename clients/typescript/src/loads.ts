@@ -326,11 +326,15 @@ export class Loads {
   }
 
   /** Ends a failed load. Returns a stale entry if the node offers one, and otherwise throws the loader's error. */
-  async #release({ key, scope, values }: Job<unknown>, lease: Lease | undefined, error: unknown): Promise<Shared> {
+  async #release(
+    { key, scope, values, background }: Job<unknown>,
+    lease: Lease | undefined,
+    error: unknown,
+  ): Promise<Shared> {
     const asOf = performance.now();
     // The loader may have failed only because its caller is gone. The next caller then loads.
-    const isAbandoned = scope.signal?.aborted || this.closed.aborted;
-    if (lease && isAbandoned) this.router.onUnwantedLease(key, lease.token);
+    const isDiscarded = scope.signal?.aborted && !background;
+    if (lease && (isDiscarded || this.closed.aborted)) this.router.onUnwantedLease(key, lease.token);
     else if (lease) {
       const release = { key, leaseToken: lease.token, error: describe(error) };
       const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
@@ -341,9 +345,11 @@ export class Loads {
         return { ...read, asOf };
       }
     }
-    if (!scope.signal?.aborted) throw error;
-    if (error !== scope.signal.reason) this.#report("a loader failed after its caller had left", error);
-    return { found: false, asOf };
+    if (scope.signal?.aborted && error !== scope.signal.reason) {
+      this.#report("a loader failed after its caller had left", error);
+    }
+    if (!isDiscarded) throw error;
+    return { found: false, asOf }; // The waiters ask for the lease again.
   }
 
   #report(message: string, cause: unknown): void {

@@ -30,7 +30,7 @@ export class Router implements Listener {
   /** Set once no node has answered a call in time, and until any node responds. Meanwhile, calls fail at once. */
   #outage?: errors.CacheError;
   /** A cancelled call that is watched until its deadline, or impatient callers would never notice an outage. */
-  #witness?: Call;
+  #cancelledCall?: Call;
   #pendingBytes = 0;
   #checking?: NodeJS.Timeout;
   #nextCheck?: NodeJS.Immediate;
@@ -171,21 +171,21 @@ export class Router implements Listener {
     this.#repeats.start(due);
     this.#abandoned.expire(due);
     this.#routeWaiting(performance.now());
-    if (this.#witness && due >= this.#witness.deadline) {
-      this.#noteTimeout(this.#witness);
-      this.#witness = undefined;
+    if (this.#cancelledCall && due >= this.#cancelledCall.deadline) {
+      this.#noteTimeout(this.#cancelledCall);
+      this.#cancelledCall = undefined;
     }
-    if (this.#pendingBytes || this.#witness || !this.#abandoned.isEmpty) return;
+    if (this.#pendingBytes || this.#cancelledCall || !this.#abandoned.isEmpty) return;
     clearInterval(this.#checking);
     this.#checking = undefined;
   };
 
   #cancel(call: Call, reason: unknown): void {
-    this.#witness ??= call;
+    this.#cancelledCall ??= call;
     this.#reject(call, reason);
   }
 
-  /** Returns the error of a call whose deadline has passed. */
+  /** Begins an outage if no node responds. Returns the error of the call whose deadline has passed. */
   #noteTimeout(call: Call): errors.CacheError {
     const { connections } = this.cluster;
     const isSilent = !connections.some((each) => each.isResponsive);

@@ -2,6 +2,7 @@
 
 import { randomUUID } from "node:crypto";
 import { getEventListeners, once } from "node:events";
+import { createServer, type AddressInfo } from "node:net";
 import { create } from "@bufbuild/protobuf";
 import { TimestampSchema } from "@bufbuild/protobuf/wkt";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
@@ -191,6 +192,20 @@ test("loading without the cache is reported", async () => {
   const onError = vi.fn();
   expect(await connect({ onError }, "127.0.0.1:1").getOrLoad(key, () => "Ada")).toBe("Ada");
   expect(onError.mock.calls).toMatchObject([[{ reason: "UNAVAILABLE" }]]);
+});
+
+test("calls fail at once after only cancelled ones have met a silent node", async () => {
+  const server = createServer((socket) => socket.resume().on("error", () => {})).listen(0, "127.0.0.1");
+  onTestFinished(() => void server.close());
+  await once(server, "listening");
+  const cache = connect({ timeoutMs: 100 }, `127.0.0.1:${(server.address() as AddressInfo).port}`);
+  const impatient = () => {
+    const controller = new AbortController();
+    setImmediate(() => controller.abort("gone"));
+    return cache.get(key, { signal: controller.signal }).catch((error) => error);
+  };
+  while ((await impatient()) === "gone");
+  expect(await impatient()).toBeInstanceOf(UnavailableError);
 });
 
 test("close completes calls, and aborts loaders and locks", async () => {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 from inspect import getmembers, iscoroutinefunction
+from itertools import groupby
 from pathlib import Path
 
 import pytest
@@ -67,7 +68,8 @@ async def test_every_call_is_a_span(application: Application, cache: Client) -> 
     await cache.invalidate_prefix("b")
     assert {entry.key async for entry in cache.scan()} == {"a", "c"}
     assert sum([batch.rows async for batch in cache.export()]) == 2
-    assert application.names() == [
+    # Each page is a span, and a busy node ends its pages early.
+    assert [name for name, _ in groupby(application.names())] == [
         *("get", "lookup", "get_many", "set", "set_many", "delete", "delete_many"),
         *("get_or_load", "get_or_load_many", "touch", "incr", "invalidate_tag", "invalidate_prefix", "scan"),
         "export",

@@ -3,13 +3,16 @@ package exactjson
 
 import (
 	"bytes"
+	"cmp"
 	"encoding"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
@@ -21,8 +24,8 @@ var (
 	jsonMarshaler   = reflect.TypeFor[json.Marshaler]()
 	textMarshaler   = reflect.TypeFor[encoding.TextMarshaler]()
 	jsonUnmarshaler = reflect.TypeFor[json.Unmarshaler]()
-	textUnmarshaler = reflect.TypeFor[encoding.TextUnmarshaler]()
 	message         = reflect.TypeFor[proto.Message]()
+	errRounded      = errors.New("in an any, which would round it; declare an int64, or use a string")
 	number          = reflect.TypeFor[json.Number]()
 )
 
@@ -35,7 +38,7 @@ func Marshal(pointer any) ([]byte, error) {
 	return data, check(reflect.ValueOf(pointer).Elem(), false)
 }
 
-// Unmarshal decodes a value, unless that takes null for a zero value, repairs text, or rounds an integer.
+// Unmarshal decodes a value, unless it is null for a type without nil, is not UTF-8, or has an integer to be rounded.
 func Unmarshal[T any](data []byte) (value T, err error) {
 	if !utf8.Valid(data) {
 		return value, errors.New("the JSON is not UTF-8")
@@ -52,7 +55,10 @@ func Unmarshal[T any](data []byte) (value T, err error) {
 	if err := decoder.Decode(&exact); err != nil {
 		return value, err
 	}
-	return value, check(reflect.ValueOf(&exact).Elem(), false)
+	if err := check(reflect.ValueOf(&exact).Elem(), false); errors.Is(err, errRounded) {
+		return value, err
+	}
+	return value, nil
 }
 
 func isNullable(t reflect.Type) bool {
@@ -78,8 +84,8 @@ func hasLongNumber(data []byte) bool {
 // check returns the first part of v that would change. Within an any, all numbers come back as float64.
 func check(v reflect.Value, isInAny bool) error {
 	t := v.Type()
-	if t.Kind() != reflect.Interface && t.Kind() != reflect.Pointer && hasOwnFormat(t) {
-		return nil
+	if t.Kind() != reflect.Interface && t.Kind() != reflect.Pointer && hasOwnFormat(v) {
+		return checkEmbeddedFormat(v)
 	}
 	switch t.Kind() {
 	case reflect.String:
@@ -123,10 +129,33 @@ func check(v reflect.Value, isInAny bool) error {
 	return nil
 }
 
-func hasOwnFormat(t reflect.Type) bool {
-	p := reflect.PointerTo(t)
-	return p.NumMethod() > 0 && (p.Implements(jsonMarshaler) || p.Implements(textMarshaler) ||
-		p.Implements(jsonUnmarshaler) || p.Implements(textUnmarshaler))
+// hasOwnFormat reports whether JSON calls a method of v. It cannot call that of a pointer without an address.
+func hasOwnFormat(v reflect.Value) bool {
+	t := v.Type()
+	if v.CanAddr() {
+		t = reflect.PointerTo(t)
+	}
+	return t.NumMethod() > 0 && (t.Implements(jsonMarshaler) || t.Implements(textMarshaler))
+}
+
+// checkEmbeddedFormat finds a struct that inherits the format of an embedded field, such as a time.Time.
+func checkEmbeddedFormat(v reflect.Value) error {
+	if v.Kind() != reflect.Struct || !v.CanInterface() {
+		return nil
+	}
+	for i := range v.NumField() {
+		if field := v.Type().Field(i); field.Anonymous && field.IsExported() && hasOwnFormat(v.Field(i)) {
+			alone := reflect.New(v.Type())
+			alone.Elem().Field(i).Set(v.Field(i))
+			inner, _ := json.Marshal(alone.Elem().Field(i).Addr().Interface())
+			whole := reflect.New(v.Type())
+			whole.Elem().Set(v)
+			if outer, _ := json.Marshal(whole.Interface()); bytes.Equal(inner, outer) && !reflect.DeepEqual(alone.Interface(), whole.Interface()) {
+				return fmt.Errorf("%v, of which JSON writes only the embedded %s; give that field a name", v.Type(), field.Name)
+			}
+		}
+	}
+	return nil
 }
 
 func checkFields(v reflect.Value, isInAny bool) error {
@@ -134,20 +163,68 @@ func checkFields(v reflect.Value, isInAny bool) error {
 	if reflect.PointerTo(t).Implements(message) {
 		return fmt.Errorf("the protobuf message %v; use Proto", t)
 	}
-	for i := range t.NumField() {
-		field := t.Field(i)
-		tag := field.Tag.Get("json")
-		switch isPromoted := field.Anonymous && field.Type.Kind() == reflect.Struct; {
-		case tag == "-" || v.Field(i).IsZero():
-		case !field.IsExported() && !isPromoted:
-			return fmt.Errorf("the unexported field %v.%s, which JSON omits; export it, or tag it with json:\"-\"", t, field.Name)
+	for _, f := range layoutOf(t) {
+		value, err := v.FieldByIndexErr(f.index)
+		switch {
+		case err != nil || value.IsZero(): // An error means that it is behind a nil pointer.
+		case f.loss != "":
+			return fmt.Errorf("the %s field %v.%s, which JSON omits; export or rename it, or tag it with json:\"-\"", f.loss, t, f.name)
 		default:
-			if err := check(v.Field(i), isInAny && !strings.Contains(tag, ",string")); err != nil {
-				return fmt.Errorf("%s: %w", field.Name, err)
+			if err := check(value, isInAny && !f.isQuoted); err != nil {
+				return fmt.Errorf("%s: %w", f.name, err)
 			}
 		}
 	}
 	return nil
+}
+
+// field is a field of a struct, or of one that it embeds.
+type field struct {
+	name, key          string
+	index              []int
+	isTagged, isQuoted bool
+	loss               string // Why JSON omits it; empty if it does not.
+}
+
+var layouts sync.Map // By struct type, its []field.
+
+func layoutOf(t reflect.Type) []field {
+	if known, ok := layouts.Load(t); ok {
+		return known.([]field)
+	}
+	fields := flatten(t, nil, []reflect.Type{t})
+	for i, f := range fields {
+		for j, other := range fields {
+			wins := len(other.index) < len(f.index) || len(other.index) == len(f.index) && (other.isTagged || !f.isTagged)
+			if i != j && f.loss == "" && other.loss != "unexported" && other.key == f.key && wins {
+				fields[i].loss = "hidden"
+			}
+		}
+	}
+	layouts.Store(t, fields)
+	return fields
+}
+
+func flatten(t reflect.Type, index []int, enclosing []reflect.Type) (fields []field) {
+	for i := range t.NumField() {
+		f := t.Field(i)
+		key, options, _ := strings.Cut(f.Tag.Get("json"), ",")
+		path, inner := append(slices.Clone(index), i), f.Type
+		if inner.Kind() == reflect.Pointer && f.IsExported() {
+			inner = inner.Elem()
+		}
+		isEmbedded := f.Anonymous && inner.Kind() == reflect.Struct
+		switch {
+		case f.Tag.Get("json") == "-":
+		case isEmbedded && key == "" && !slices.Contains(enclosing, inner):
+			fields = append(fields, flatten(inner, path, append(enclosing, inner))...)
+		case !f.IsExported() && !isEmbedded:
+			fields = append(fields, field{name: f.Name, index: path, loss: "unexported"})
+		default:
+			fields = append(fields, field{f.Name, cmp.Or(key, f.Name), path, key != "", strings.Contains(options, "string"), ""})
+		}
+	}
+	return fields
 }
 
 // checkInteger accepts fractions, and integers that a float64 prints with the same digits.
@@ -156,7 +233,7 @@ func checkInteger(text string) error {
 		return nil
 	}
 	if nearest, _ := strconv.ParseFloat(text, 64); strconv.FormatFloat(nearest, 'f', -1, 64) != text {
-		return fmt.Errorf("the integer %.30s in an any, which would round it; declare an int64, or use a string", text)
+		return fmt.Errorf("the integer %.30s %w", text, errRounded)
 	}
 	return nil
 }

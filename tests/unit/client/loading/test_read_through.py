@@ -246,9 +246,9 @@ async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
     await origin.has_been_called(1)
     call = asyncio.create_task(cache.get_or_load_many(["a", "b"][: 1 + also_waits], load))
     await until(lambda: bool(session))
-    call.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await call
+    while call.cancel():  # As AnyIO does.
+        await asyncio.sleep(0)
+    assert call.cancelled()
     assert session == ["used", "returned"]
     origin.may_go_on.set()
     assert [await other.get_or_load("a", origin.load), await elsewhere] == [b"1", b"2"]
