@@ -141,8 +141,8 @@ async def test_a_cancelled_callers_loader_is_stopped_and_a_waiter_runs_its_own(
     await client("get", key=key)
     await client("cancel", call=first.id)
     assert await asyncio.wait_for(client.stops.get(), WAIT_SECONDS) == first.id
-    assert await client.next_load() == second.id
     await client("loaded", call=first.id, **late)
+    assert await client.next_load() == second.id
     with pytest.raises(CallError, match="CANCELLED"):
         await first
     await client("loaded", call=second.id, value=2)

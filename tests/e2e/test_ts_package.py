@@ -50,13 +50,18 @@ def install(folder: Path, kind: str, *packages: str) -> None:
 
 SERVICE = """
 const { Client } = require("cacheservice");
+const { Keyv } = require("keyv");
 const { KeyvStore } = require("cacheservice/keyv");
 
 exports.roundTrip = async () => {
   const cache = new Client(process.env.CACHE, { timeoutMs: 30000 });
   try {
-    await new KeyvStore(cache).get("missing");
-    return await cache.getOrLoad(`commonjs:${Math.random()}`, () => ({ works: [true] }), { ttlMs: 60000 });
+    const keyv = new Keyv({ store: new KeyvStore(cache), namespace: `${Math.random()}` });
+    await keyv.set("a", 1);
+    const before = await keyv.get("a");
+    await keyv.clear();
+    const works = [before === 1 && !(await keyv.has("a"))];
+    return await cache.getOrLoad(`commonjs:${Math.random()}`, () => ({ works }), { ttlMs: 60000 });
   } finally {
     await cache.close();
   }
@@ -69,7 +74,7 @@ def test_it_can_be_required_bundled_and_tested_with_jest(
 ) -> None:
     project, bundle, cache = tmp_path / "project", tmp_path / "bundle.js", shared_cluster.addresses[0]
     project.mkdir()
-    install(project, "commonjs", "esbuild@0", "jest@29")
+    install(project, "commonjs", "esbuild@0", "jest@29", "keyv@6")
     (project / "service.js").write_text(SERVICE)
     (project / "main.js").write_text('require("./service").roundTrip().then(console.log);')
     (project / "service.test.js").write_text(

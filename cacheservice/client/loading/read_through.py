@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from inspect import iscoroutinefunction
@@ -109,30 +110,6 @@ def _checked_options(
 
 
 @dataclass(slots=True)
-class _Run:
-    """One call of an async loader."""
-
-    loads: Sequence[Load]
-    has_returned: bool = False
-    is_discarded: bool = False
-    """Whether its caller was cancelled first. Neither its value nor its error can then be trusted."""
-
-    @contextmanager
-    def calling(self) -> Iterator[None]:
-        """Surrounds the loader. Raises CancelledError for a discarded run, whatever the loader does."""
-        try:
-            with running_loads(self.loads):
-                yield
-        except Exception:
-            if not self.is_discarded:
-                raise
-        finally:
-            self.has_returned = True
-        if self.is_discarded:
-            raise asyncio.CancelledError
-
-
-@dataclass(slots=True)
 class LoadPlan:
     """The state of one read-through call: values found so far, loads to run, and keys to wait for."""
 
@@ -150,8 +127,6 @@ class LoadPlan:
     """Errors of the waits for other callers' loads."""
     called: float | None = None
     """When the call began, in monotonic seconds. It may share any load that began later."""
-    runs: dict[asyncio.Task[Any], _Run] = field(default_factory=dict)
-    """The runs of the call's async loader, by their tasks."""
 
     def result(self) -> dict[str, Any]:
         """Returns the values. Raises the first error if there was any."""
@@ -169,6 +144,8 @@ class _Tasks:
 
     refreshing: set[asyncio.Task[Any]] = field(default_factory=set)
     loading: set[asyncio.Task[Any]] = field(default_factory=set)
+    loaders: dict[asyncio.Timeout, Sequence[Load]] = field(default_factory=dict)
+    """The running loaders, by the scope through which `close` cancels each in its caller's task."""
     ending_writes: set[asyncio.Future[None]] = field(default_factory=set)
     is_closed: bool = False
 
@@ -176,7 +153,7 @@ class _Tasks:
 class ReadThrough:
     """Reads through the cache. `get` does so with an async loader; SyncClient calls the individual steps.
 
-    A loader ends before its call does, unless `CachingOptions.background` is set.
+    A loader runs in its caller's task, unless `CachingOptions.background` is set.
     """
 
     def __init__(
@@ -246,19 +223,12 @@ class ReadThrough:
             self._spawn(self._tasks.refreshing, self._refresh(plan.refreshes, loader, options))
         else:
             plan.due += plan.refreshes
-        waiting = (
-            asyncio.create_task(self._load_awaited(plan, loader, options, wait)) if plan.awaited else None
-        )
-        try:
-            await self._load(plan, plan.due, loader, options)
-            if waiting is not None:
-                await waiting
-        except asyncio.CancelledError:
-            if waiting is not None:
-                waiting.cancel()
-            if not options.background:
-                await _stop_loaders(plan)
-            raise
+        await self._load(plan, plan.due, loader, options)
+        now = asyncio.get_running_loop().time
+        until = now() + (wait or 0)
+        while plan.awaited:
+            inherited = await self.wait(plan, None if wait is None else max(0.0, until - now()))
+            await self._load(plan, inherited, loader, options)
         return plan.result()
 
     async def write(
@@ -337,21 +307,6 @@ class ReadThrough:
             for wait in waits:
                 wait.cancel()
         return inherited
-
-    async def _load_awaited(
-        self, plan: LoadPlan, loader: ManyLoader, options: CachingOptions, seconds: float | None
-    ) -> None:
-        """Waits for other callers' loads, and concurrently runs any load that this caller inherits."""
-        waits = self._waits(plan, seconds)
-        loading: list[asyncio.Task[None]] = []
-        try:
-            while waits:
-                if inherited := await self._next(plan, waits):
-                    loading.append(asyncio.create_task(self._load(plan, inherited, loader, options)))
-            await asyncio.gather(*loading)
-        finally:
-            for task in (*waits, *loading):
-                task.cancel()
 
     def _waits(self, plan: LoadPlan, seconds: float | None) -> _Waits:
         return {asyncio.create_task(self._wait_for(key, seconds, plan.called)): key for key in plan.awaited}
@@ -506,10 +461,16 @@ class ReadThrough:
             await asyncio.wait(self._tasks.ending_writes)
         self._tasks.is_closed = True
         tasks = [*self._tasks.refreshing, *self._tasks.loading]
+        loads = [load for each in self._tasks.loaders.values() for load in each]
+        for scope in self._tasks.loaders:
+            if not scope.expired():
+                scope.reschedule(-math.inf)
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
+        if loads:
+            await self.abort(loads, None)
         await self._loads.close()
 
     def _put(self, plan: LoadPlan, key: str, data: bytes | None) -> bool:
@@ -525,12 +486,12 @@ class ReadThrough:
     ) -> None:
         if not loads:
             return
-        run = _Run(loads)
-        loading = self._spawn(self._tasks.loading, self._run_loader(run, loader, options))
-        plan.runs[loading] = run
         try:
-            # A value that has been loaded is stored even if this caller is cancelled.
-            plan.found |= await shield_quietly(loading)
+            if options.background:
+                loading = self._spawn(self._tasks.loading, self._run_loader(loads, loader, options))
+                plan.found |= await shield_quietly(loading)
+            else:
+                plan.found |= await self._run_loader(loads, loader, options)
         except asyncio.CancelledError:
             if is_cancelled() or not self._tasks.is_closed:
                 raise  # Perhaps the loader has waited for something else that was cancelled.
@@ -541,28 +502,34 @@ class ReadThrough:
             else:
                 plan.errors.append(error)
 
-    async def _run_loader(self, run: _Run, loader: ManyLoader, options: CachingOptions) -> dict[str, Any]:
-        loads = run.loads
+    async def _run_loader(
+        self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions
+    ) -> dict[str, Any]:
         try:
             unsaved, keys = self._unsaved.split([load.key for load in loads], self._values)
-            with run.calling():
-                values = merged(await loader(keys) if keys else {}, unsaved)
+            async with asyncio.timeout(None) as scope:
+                self._tasks.loaders[scope] = loads
+                try:
+                    with running_loads(loads), _unless_cancelled():
+                        values = merged(await loader(keys) if keys else {}, unsaved)
+                finally:
+                    del self._tasks.loaders[scope]
         except Exception as error:
+            if self._tasks.is_closed:
+                raise Unavailable("the client was closed") from None
             fallback = await self.abort(loads, error)
             if fallback is None:
                 raise
             return fallback
-        except GeneratorExit:
-            raise  # The event loop was closed, and nothing can be awaited.
         except BaseException:
-            if not run.is_discarded:
-                await self.abort(loads, None)
+            for load in loads:
+                load.abandon()  # It does not wait for the node, which may hang.
             raise
         return await self.settle(loads, values, options)
 
     async def _refresh(self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions) -> None:
         try:
-            await self._run_loader(_Run(loads), loader, options)
+            await self._run_loader(loads, loader, options)
         except Exception as error:
             _log.warning("could not refresh %s: %r", _format_keys(loads), error)
 
@@ -575,20 +542,20 @@ class ReadThrough:
         return task
 
 
-async def _stop_loaders(plan: LoadPlan) -> None:
-    """Cancels the loaders of a cancelled call, releases their leases at once, and waits for their end.
-
-    Like a TaskGroup, it outlasts further cancellations, which AnyIO sends in each turn of the event loop.
-    """
-    running = {task for task, run in plan.runs.items() if not run.has_returned}
-    for task in running:
-        plan.runs[task].is_discarded = True
-        for load in plan.runs[task].loads:
-            load.abandon()
-        task.cancel()
-    while not all(task.done() for task in running):
-        with suppress(asyncio.CancelledError):
-            await asyncio.wait(running)
+@contextmanager
+def _unless_cancelled() -> Iterator[None]:
+    """Raises CancelledError if the task was cancelled within the block, even if that went on or failed."""
+    task = asyncio.current_task()
+    assert task is not None
+    before = task.cancelling()
+    try:
+        yield
+    except Exception as error:
+        if task.cancelling() > before:
+            raise asyncio.CancelledError from error
+        raise
+    if task.cancelling() > before:
+        raise asyncio.CancelledError
 
 
 def _decode(values: Values[Any], key: str, data: bytes | None) -> Any:

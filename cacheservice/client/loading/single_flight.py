@@ -279,7 +279,7 @@ class SingleFlight:
                 if is_done or not found.is_pending:
                     raise self._errors.failed(key, found.failure)
         raise DeadlineExceeded(
-            f"{format_key(key)} was still being loaded by another caller after {seconds:g} s"
+            f"{format_key(key)} was still being loaded by another caller after {round(seconds, 3):g} s"
         )
 
     async def _wait_for_remote(self, key: str, left: float) -> LeasedRead | Load | None:

@@ -75,7 +75,8 @@ export class Cache<T = unknown> {
   }
 
   /** Returns a view of the same keys and connections for another type. The default codec is JSON, without a schema. */
-  typed<V>(codec: Codec<V> = json()): Cache<V> {
+  typed<V>(codec: Codec<V> = json(), ...surplus: []): Cache<V> {
+    if (surplus.length) throw check.invalid("codec", "the only argument", `${surplus.length} more`);
     return new Cache(this.core, codec);
   }
 
@@ -369,8 +370,8 @@ export class Client extends Cache implements AsyncDisposable {
    * Returns a generated client, such as CollectionServiceClient, on the connection to the key's primary or another
    * healthy node. Its calls do not fail over, so get a new one for each use. Do not close it.
    */
-  async stub<S>(service: Service<S>, key = "", options: CallOptions = {}): Promise<S> {
-    check.options(options, FIELDS.call);
+  async stub<S>(service: Service<S>, key = "", options: CallOptions = {}, ...surplus: []): Promise<S> {
+    check.options(options, FIELDS.call, surplus);
     const [{ router }, signal] = [this.core, check.signal(options.signal)];
     return router
       .unary<pb.CacheServiceClient>(String(key), Effect.None, { signal }, (stub, _, __, done) => done(null, stub))
@@ -416,11 +417,8 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
     maxValueBytes: check.uint32("maxValueBytes", options.maxValueBytes ?? 8 * MIB),
     maxPendingBytes: check.uint32("maxPendingBytes", options.maxPendingBytes ?? 256 * MIB),
     onError(error) {
-      try {
-        onError(error);
-      } catch (failure) {
-        process.emitWarning(`onError has thrown: ${failure}`, "CacheServiceWarning");
-      }
+      const warn = (failure: unknown) => process.emitWarning(`onError has failed: ${failure}`, "CacheServiceWarning");
+      new Promise((resolve) => resolve(onError(error))).catch(warn);
     },
   };
 }

@@ -1,3 +1,4 @@
+import { clearTimeout, setTimeout } from "node:timers";
 import * as grpc from "@grpc/grpc-js";
 import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";

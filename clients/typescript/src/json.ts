@@ -36,7 +36,10 @@ function refuseChanges(this: unknown, name: string, value: unknown): unknown {
     case "symbol":
       return fail(`a ${typeof value}`, name, "plain data");
     case "object":
-      if (value === null || Array.isArray(value) || isPlain(value)) return value;
+      if (Array.isArray(value)) {
+        return Object.keys(value).length > value.length ? fail("an array's properties", name, "an object") : value;
+      }
+      if (value === null || isPlain(value)) return value;
       return fail(`a ${value.constructor?.name ?? "class instance"}`, name, "an array, a plain object, or toJSON");
     default:
       return value;

@@ -10,7 +10,10 @@ export interface KeyvStoreOptions extends ClientOptions {
   prefix?: string;
 }
 
-/** A storage adapter for Keyv 5. Each Keyv instance needs its own store, but stores can share a client. */
+/**
+ * A storage adapter for Keyv 5 and 6. Keyv 6 passes its namespace on only if all these methods are `async`.
+ * Each Keyv instance needs its own store, but stores can share a client.
+ */
 export class KeyvStore extends EventEmitter {
   readonly opts = { dialect: "cacheservice" };
   /** Set by Keyv. */
@@ -28,11 +31,11 @@ export class KeyvStore extends EventEmitter {
     this.#cache = (client instanceof Client ? client : (this.#ownClient = new Client(client, others))).typed(text);
   }
 
-  get<Value>(key: string): Promise<Value | undefined> {
+  async get<Value>(key: string): Promise<Value | undefined> {
     return this.#cache.get(this.#key(key)) as Promise<Value | undefined>;
   }
 
-  getMany<Value>(keys: string[]): Promise<(Value | undefined)[]> {
+  async getMany<Value>(keys: string[]): Promise<(Value | undefined)[]> {
     return Promise.all(keys.map((key) => this.get<Value>(key)));
   }
 
@@ -42,7 +45,19 @@ export class KeyvStore extends EventEmitter {
     return true;
   }
 
-  delete(key: string): Promise<boolean> {
+  async setMany(entries: { key: string; value: string; ttl?: number }[]): Promise<void> {
+    await Promise.all(entries.map(({ key, value, ttl }) => this.set(key, value, ttl)));
+  }
+
+  async has(key: string): Promise<boolean> {
+    return (await this.get(key)) !== undefined;
+  }
+
+  async hasMany(keys: string[]): Promise<boolean[]> {
+    return Promise.all(keys.map((key) => this.has(key)));
+  }
+
+  async delete(key: string): Promise<boolean> {
     return this.#cache.delete(this.#key(key));
   }
 

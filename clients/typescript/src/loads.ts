@@ -2,6 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { performance } from "node:perf_hooks";
+import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 import { inspect } from "node:util";
 import { abortable, backoff, onAbort, sleep, within } from "./abort.js";
 import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
@@ -61,6 +62,8 @@ export interface Job<T> {
   absentTtlSeconds: number;
   loadTimeoutMs: number;
   background: boolean;
+  /** The loader's result, from before it is stored. */
+  loaded?: { data?: Buffer };
 }
 
 /** A result that several callers share. */
@@ -227,15 +230,18 @@ export class Loads {
     try {
       return await this.#lead(job, lease);
     } catch (cause) {
-      const { signal } = job.scope;
-      if (signal?.aborted && signal.reason?.name !== "TimeoutError") throw signal.reason;
+      if (!hasTimedOut(job)) job.scope.signal?.throwIfAborted();
       report(cause);
       return cached;
     }
   }
 
   async #lead<T>(job: Job<T>, lease: Lease | undefined): Promise<T | undefined> {
-    return job.values.decode((await abortable(this.#start(job, lease), job.scope.signal)).data);
+    const { data } = await abortable(this.#start(job, lease), job.scope.signal).catch((error) => {
+      if (job.loaded && hasTimedOut(job)) return job.loaded; // Only a node was too slow.
+      throw error;
+    });
+    return job.values.decode(data);
   }
 
   #start<T>(job: Job<T>, lease: Lease | undefined): Promise<Shared> {
@@ -275,6 +281,7 @@ export class Loads {
     } catch (error) {
       return this.#release(job, lease, error);
     }
+    job.loaded = { data };
     return { found: true, data, asOf: lease ? await this.#fill(job, lease, data, began) : began };
   }
 
@@ -355,6 +362,10 @@ export class Loads {
   #report(message: string, cause: unknown): void {
     if (!this.closed.aborted) this.onError(new LoadFailedError(`${message}: ${describe(cause)}`, { cause }));
   }
+}
+
+function hasTimedOut({ scope }: Job<unknown>): boolean {
+  return scope.signal?.reason?.name === "TimeoutError";
 }
 
 /** Takes the lease out of a read, so that only one of the callers that share the read gets it. */

@@ -3,6 +3,7 @@
 
 import { randomBytes } from "node:crypto";
 import { performance } from "node:perf_hooks";
+import { clearTimeout, setTimeout } from "node:timers";
 import { backoff, onAbort, sleep } from "./abort.js";
 import { Effect, type Scope } from "./call.js";
 import { DeadlineExceededError, FailedPreconditionError } from "./errors.js";

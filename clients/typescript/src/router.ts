@@ -1,4 +1,5 @@
 import { performance } from "node:perf_hooks";
+import { clearInterval, setImmediate, setInterval } from "node:timers";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { AbandonedWrites } from "./abandoned.js";
 import { backoff, onAbort } from "./abort.js";

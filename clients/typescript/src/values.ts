@@ -1,5 +1,5 @@
 import { isUtf8 } from "node:buffer";
-import { isUint8Array } from "node:util/types";
+import { isPromise, isUint8Array } from "node:util/types";
 import { deflateSync, inflateSync, type Inflate } from "node:zlib";
 import { fromBinary, toBinary, type DescMessage, type MessageShape } from "@bufbuild/protobuf";
 import { invalid } from "./checks.js";
@@ -141,7 +141,10 @@ export class Values<T> {
   /** Returns undefined if there is no data. Throws an UndecodableValueError. */
   readonly decode = (data: Buffer | undefined): T | undefined => {
     try {
-      return data && this.codec.decode(decompress(data));
+      const value = data && this.codec.decode(decompress(data));
+      if (!isPromise(value)) return value;
+      value.catch(() => {});
+      throw new TypeError("the codec or its validator is async, which it must not be");
     } catch (cause) {
       throw new UndecodableValueError(`the value cannot be decoded: ${cause}`, { cause });
     }

@@ -81,6 +81,7 @@ test.each([
   [2n ** 60n],
   { ratio: NaN },
   [undefined],
+  { rows: Object.assign([1], { total: 9 }) },
   { forgotten: Promise.resolve(1) },
   { method() {} },
   new (class User {})(),

@@ -231,6 +231,7 @@ async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
     cache, other, origin, session = await connect(), await connect(), Origin(a=b"1", b=b"2"), []
 
     async def load(_: list[str]) -> dict[str, bytes]:
+        assert asyncio.current_task() is call  # SQLAlchemy's scoped sessions and AnyIO's scopes rely on it.
         session.append("used")
         try:
             await asyncio.Event().wait()
@@ -246,9 +247,9 @@ async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
     await origin.has_been_called(1)
     call = asyncio.create_task(cache.get_or_load_many(["a", "b"][: 1 + also_waits], load))
     await until(lambda: bool(session))
-    while call.cancel():  # As AnyIO does.
-        await asyncio.sleep(0)
-    assert call.cancelled()
+    call.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await call
     assert session == ["used", "returned"]
     origin.may_go_on.set()
     assert [await other.get_or_load("a", origin.load), await elsewhere] == [b"1", b"2"]
