@@ -122,14 +122,28 @@ def _merged(problems: Iterable[tuple[str, pb.Problem]], running: Mapping[str, st
         by_reason.setdefault(problem.reason, {})[node_id] = problem
     # Only some nodes may know the details, which follow after a colon.
     explained = {reason.rpartition(": ")[0] for reason in by_reason}
+    # A reverse lookup may have failed on only some nodes.
+    named = {each.cause for by_node in by_reason.values() for each in by_node.values() if named_nodes(each)}
+    explained |= {
+        reason
+        for reason, by_node in by_reason.items()
+        if all(
+            each.cause in named and each.unreachable and not named_nodes(each) for each in by_node.values()
+        )
+    }
     return tuple(_finding(each, running) for reason, each in by_reason.items() if reason not in explained)
+
+
+def named_nodes(problem: pb.Problem) -> list[str]:
+    """Returns the ids of the nodes that a problem blames, without the seeds that have only an address."""
+    return [name for name in problem.unreachable if ":" not in name]
 
 
 def _finding(by_node: Mapping[str, pb.Problem], running: Mapping[str, str]) -> Finding:
     problem, nodes = next(iter(by_node.values())), tuple(by_node)
     if cut_off := {running[each] for each in problem.unreachable if each in running}:
         # The nodes' own advice, such as to forget the others, would do harm.
-        one, other = sorted([format_names(nodes), format_names(cut_off)])
+        one, other = sorted([format_names(set(nodes) - cut_off or nodes), format_names(cut_off)])
         action = f"all these nodes run: if this lasts, repair the network between {one} and {other}"
         return Finding(PARTITION, problem.reason, action, nodes)
     return Finding(problem.cause, problem.reason, problem.action, nodes)

@@ -12,7 +12,7 @@ from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, print_json, pr
 from cacheservice.client import Client
 from cacheservice.errors import format_names
 from cacheservice.rpc.channel import CallFailed
-from cacheservice.status import ClusterStatus, Finding, merge_statuses
+from cacheservice.status import ClusterStatus, Finding, merge_statuses, named_nodes
 from cacheservice.v1.admin_pb2 import StatusRequest, StatusResponse
 from cacheservice.wire import from_call
 
@@ -114,7 +114,7 @@ async def _ask_cluster(targets: Sequence[str]) -> tuple[dict[str, StatusResponse
 def _missed(status: StatusResponse) -> list[str]:
     """Returns the ids of the nodes that one misses. It may have no address for them, as for a Pending pod."""
     problems = [*status.warnings, *(keys.problem for keys in status.keys)]
-    return [name for problem in problems for name in problem.unreachable if ":" not in name]
+    return [name for problem in problems for name in named_nodes(problem)]
 
 
 def _others(status: StatusResponse) -> list[tuple[str, str]]:

@@ -63,3 +63,13 @@ def test_the_node_that_knows_most_is_quoted() -> None:
         [node(name, warnings=[pb.Problem(reason=each)]) for name, each in reasons.items()]
     )
     assert [each.reason for each in merged.warnings] == [reasons["n2"]]
+
+
+def test_a_pod_is_not_listed_again_by_its_address() -> None:
+    names = {"n1": "10.0.0.3:7700", "n2": "n3"}
+    problems = {
+        each: pb.Problem(cause=Cause.MINORITY, reason=name, unreachable=[name])
+        for each, name in names.items()
+    }
+    merged = merge_statuses([node(name, warnings=[each]) for name, each in problems.items()])
+    assert [each.reason for each in merged.warnings] == ["n3"]
