@@ -38,6 +38,7 @@ from benchmarks.store.memory import (
 )
 from benchmarks.store.plot import COLOURS, memory_axis
 from cacheservice.node.operations import Get, GetOutcome
+from cacheservice.node.shard import reading, writing
 from cacheservice.server.process.memory import resident_bytes
 
 LOG = "scarab_recs"
@@ -74,11 +75,11 @@ def serve(compressed: str, max_bytes: int) -> None:
     for number, (key, value) in enumerate(streamed_entries()):
         if number % CALLS_PER_UPKEEP == 0:
             shard.compression.maintain()
-        answer = shard.get(Get(key))
+        answer = reading.get(shard, Get(key))
         if answer.outcome == GetOutcome.HIT:
             assert answer.value == value
         else:
-            shard.set_many([(key, value, 0, 0)], with_changes=False)
+            writing.set_many(shard, [(key, value, 0, 0)], with_changes=False)
     gc.collect()
     print(resident_bytes() - before, 100 * shard.store.stats.hits / shard.store.stats.reads)
 

@@ -31,6 +31,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.primary import Primary, is_postponed
 from cacheservice.node.routing import MAX_HOPS, Router, date_retries, result_from_peer, set_retry_windows
+from cacheservice.node.shard import reading
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import chain
@@ -146,7 +147,9 @@ class Coordinator:
         if not (nearest or lease):
             return self.spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
         if not lease and self._router.can_read_locally(keys):
-            reads = self._shard.get_many(keys, values_only=values_only, keep_compressed=keep_compressed)
+            reads = reading.get_many(
+                self._shard, keys, values_only=values_only, keep_compressed=keep_compressed
+            )
             if not values_only:
                 reads.from_replica = self._ownership.from_replica(self._router.node_id, keys)
             return reads

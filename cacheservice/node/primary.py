@@ -51,7 +51,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.outbox.recorder import Recorder
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.routing import MAX_HOPS, date_retry
-from cacheservice.node.shard import transactions
+from cacheservice.node.shard import merging, reading, transactions, writing
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, as_sets
 from cacheservice.node.shard.completions import is_definite_failure
 from cacheservice.node.shard.journal import Journal
@@ -134,7 +134,7 @@ class Primary:
         if began >= budget.deadline:
             refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
         omitted: set[int] = set()
-        sizes = self._shard.sizes(operations) if len(operations) > 1 else [0]
+        sizes = reading.sizes(self._shard, operations) if len(operations) > 1 else [0]
         if any(sizes):
             # A pop usually returns a small part of its list, so it counts only once its turn has come.
             reads = [0 if is_pop(each) else size for each, size in zip(operations, sizes, strict=True)]
@@ -148,7 +148,10 @@ class Primary:
             # The first large result always fits, so that a caller who retries the rest makes progress.
             is_limited = used > ROW_BYTES * position
             if is_limited and not is_full and position not in omitted:
-                is_full = used + (self._shard.sizes((operation,))[0] if changes else sizes[position]) > room
+                is_full = (
+                    used + (reading.sizes(self._shard, (operation,))[0] if changes else sizes[position])
+                    > room
+                )
             if is_full or position in omitted:
                 results.append(too_large())
                 continue
@@ -246,8 +249,8 @@ class Primary:
         """
         if not self._ownership.may_read_locally(keys):
             return None
-        reads = self._shard.get_many(
-            keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
+        reads = reading.get_many(
+            self._shard, keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
         )
         if not (values_only or self._ownership.matches_gossip()):
             reads.from_replica = self._ownership.from_replica(self._peers.node_id, keys)
@@ -259,7 +262,7 @@ class Primary:
         """Commits the leases that `get_many` has just granted, and withdraws those for which that fails."""
         if not self._ownership.needs_replication:
             return reads
-        changes = [self._shard.confirmation(keys[row]) for row in reads.leases]
+        changes = [merging.confirmation(self._shard, keys[row]) for row in reads.leases]
         budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, MAX_HOPS)
         takeover = self._takeover(budget, partial(_leases_to_repeat, keys, lease, reads))
         acks = self.commit(budget, changes, takeover)
@@ -315,7 +318,7 @@ class Primary:
             return None
         recorder = self.recorder
         needs_commit = self._ownership.needs_replication or journal is not None or recorder is not None
-        versions, errors, changes = self._shard.set_many(rows, with_changes=needs_commit)
+        versions, errors, changes = writing.set_many(self._shard, rows, with_changes=needs_commit)
         if recorder is not None:
             recorder.record_many(changes)
         if self._forked.is_listing:
@@ -342,10 +345,12 @@ class Primary:
     def _confirmations(self, operation: Operation, result: Result) -> list[Change]:
         keys, shard = keys_of((operation,)), self._shard
         if not isinstance(result, CacheServiceError):
-            return [shard.confirmation(key) for key in keys]
+            return [merging.confirmation(shard, key) for key in keys]
         # An invalid operation may name keys of other primaries, whose state this node must not send.
         return [
-            shard.confirm_error(operation, key, result) for key in keys if self._ownership.is_primary(key)
+            merging.confirm_error(shard, operation, key, result)
+            for key in keys
+            if self._ownership.is_primary(key)
         ]
 
     def _to_repeat(
@@ -365,7 +370,7 @@ class Primary:
             operation = operations[position]
             if self._stands_unconfirmed(operation.key, results[position]):
                 continue
-            is_harmless = position in unchanged or self._shard.is_repeatable(operation)
+            is_harmless = position in unchanged or writing.is_repeatable(self._shard, operation)
             if is_harmless or date_retry(budget, operation, began):
                 again[position] = operation
         return again
@@ -386,7 +391,7 @@ class Primary:
                 results[position] = _acknowledged(operation, results[position], ack)
             elif isinstance(read := results[position], GetResult):
                 results[position] = self._withdraw_lease(operation.key, read, ack)
-            elif position in unchanged or self._shard.is_repeatable(operation):
+            elif position in unchanged or writing.is_repeatable(self._shard, operation):
                 results[position] = ack
             else:
                 results[position] = _outcome_unknown(ack)
@@ -411,7 +416,7 @@ class Primary:
         is_listed = self._forked.is_listing and isinstance(operation, Write)
         if is_listed:
             self._forked.edited(key)
-        result, change = shard.apply(operation)
+        result, change = writing.apply(shard, operation)
         if is_listed and change is not None and not is_read_modify_write(operation):
             change.mark_replacing()
         if change is None and isinstance(operation, Write):
@@ -469,10 +474,10 @@ class Primary:
         if self._ownership.has_too_few_members:
             raise refusal
         if isinstance(operation, ReadCollection):
-            return self._shard.apply(operation)[0]
+            return writing.apply(self._shard, operation)[0]
         if not isinstance(operation, Get):
             raise refusal
-        found = self._shard.get(Get(operation.key, operation.known_version))
+        found = reading.get(self._shard, Get(operation.key, operation.known_version))
         if operation.lease and found.outcome is GetOutcome.MISS:
             raise refusal
         return found

@@ -25,6 +25,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Get, GetResult, Operation, Result, Transaction, Write
+from cacheservice.node.shard import writing
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 
@@ -139,8 +140,8 @@ class Router:
 
     def may_retry(self, operation: Operation) -> bool:
         """Whether the operation may be sent again although an attempt may have been executed."""
-        return (isinstance(operation, Write) and operation.request_id > 0) or self._shard.is_repeatable(
-            operation
+        return (isinstance(operation, Write) and operation.request_id > 0) or writing.is_repeatable(
+            self._shard, operation
         )
 
     def result_after_failure(
@@ -162,7 +163,7 @@ class Router:
             and isinstance(result, CacheServiceError)
             and _implies_not_executed(budget, operation, result)
             and not isinstance(result, (OutcomeUnknown, TooFewReplicas))
-            and not self._shard.is_repeatable(operation)
+            and not writing.is_repeatable(self._shard, operation)
         ):
             error = OutcomeUnknown(f"{result.message}; an earlier attempt may have been executed")
             if isinstance(result, (NotReady, DeadlineExceeded, WrongOwner)):

@@ -29,6 +29,7 @@ from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
@@ -279,7 +280,7 @@ async def _replay(
             if block.kind != DROPPED:
                 _note_tags(node, changes)
                 changes = replay_expired(node.shard, changes, clock.now_ms())
-                left_out.add_refused(node.shard, changes, node.shard.merge_many(changes))
+                left_out.add_refused(node.shard, changes, merging.merge_many(node.shard, changes))
     return has_any
 
 

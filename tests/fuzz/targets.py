@@ -16,6 +16,7 @@ from cacheservice.frontends.grpc.exchange import requests
 from cacheservice.membership import Member, Membership, MembershipConfig
 from cacheservice.membership.messages import Received
 from cacheservice.node.operations import Change, Delete
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -63,21 +64,21 @@ def exchange(message: pb.ExchangeRequest) -> None:
                     keys = columns.keys(request.get.keys)
                     decode.is_nearest(request.get.read_preference)
                     decode.lease_wait_ms(request.get)
-                    reads = shard.get_many(keys.keys, lease=request.get.HasField("lease"))
+                    reads = reading.get_many(shard, keys.keys, lease=request.get.HasField("lease"))
                     response = columns.reads(reads.with_refused(keys.refused), is_whole=False)
                     columns.with_reads(response.SerializeToString(), reads.outcomes, reads.values)
                 case "set":
                     entries = columns.entries(request.set, BOUNDS)
                     rows = rows_of(entries.keys, entries.values, entries.ttl_ms, entries.stale_ms)
-                    _, _, changes = shard.set_many(rows, with_changes=True)
+                    _, _, changes = writing.set_many(shard, rows, with_changes=True)
                     replication.fill(peer_pb2.Copies(), changes, NOW)
                 case "delete":
                     for key in columns.keys(request.delete.keys).keys:
-                        shard.apply(Delete(key))
+                        writing.apply(shard, Delete(key))
                 case "operations":
                     operations = request.operations.operations
                     batch = decode.Decoded(operations, lambda item: operation_from_proto(item, BOUNDS))
-                    answers = [shard.apply(operation)[0] for operation in batch.operations]
+                    answers = [writing.apply(shard, operation)[0] for operation in batch.operations]
                     columns.results(batch.with_refusals(answers))
 
 
@@ -87,7 +88,7 @@ def forward(message: peer_pb2.ForwardRequest) -> None:
     for operation in batch.operations:
         peer.fill_operation(peer_pb2.Operation(), operation)
         with suppress(CacheServiceError):
-            answer, change = shard.apply(operation)
+            answer, change = writing.apply(shard, operation)
             result = peer_pb2.OperationResult()
             encode.fill_operation_result(result, answer)
             peer.result_from_proto(result)
@@ -98,7 +99,7 @@ def forward(message: peer_pb2.ForwardRequest) -> None:
 def replicate(message: peer_pb2.Copies) -> None:
     shard = new_shard()
     changes = [change for change in replication.from_proto(message, NOW, BOUNDS) if change is not None]
-    shard.merge_many(changes)
+    merging.merge_many(shard, changes)
     replication.fill(peer_pb2.Copies(), changes, NOW)
 
 
@@ -106,7 +107,7 @@ def invalidate(message: peer_pb2.InvalidateRequest) -> None:
     shard = new_shard()
     for fence in map(peer.fence_from_proto, message.fences):
         shard.fence(fence)
-    shard.merge(Change("key", 1, pack(Entry(b"value", 1, NOW))))
+    merging.merge(shard, Change("key", 1, pack(Entry(b"value", 1, NOW))))
 
 
 def talk(message: peer_pb2.GossipRequest) -> None:

@@ -143,7 +143,7 @@ inline replicate(n) {
     finish_if_confirmed(n)
 }
 
-/* Replica._discard_unacknowledged and Shard.merge. An absence has a new version, so it always wins. */
+/* Replica._discard_unacknowledged and merging.merge. An absence has a new version, so it always wins. */
 inline merge(n, change) {
     if
     :: change == 0 || change > node[n].entry -> node[n].entry = UNEXPIRED(change)

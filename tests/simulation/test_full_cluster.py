@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from cacheservice.node.operations import Change, GetOutcome
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.tasks import resolve
 from cacheservice.store import Entry
@@ -93,7 +94,7 @@ def fill_tightly(world: World, entry: Entry, most: int) -> list[str]:
     for place in (0, 1):
         for key in keys:
             shard = world.nodes[ring.owners(key, 2)[place]].node.shard
-            shard.accept_handoff(Change.of(key, entry), if_room=True, cold=True)
+            merging.accept_handoff(shard, Change.of(key, entry), if_room=True, cold=True)
     return keys
 
 

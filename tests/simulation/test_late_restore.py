@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from cacheservice.node.operations import Delete, Increment, Operation, Set, Touch
-from cacheservice.node.shard import tombstones
+from cacheservice.node.shard import tombstones, writing
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
@@ -168,7 +168,7 @@ def test_a_write_counts_that_one_owner_has_missed_and_the_other_evicted(
         # As if the copies had been lost, and the hints dropped.
         for key in KEYS[:HALF]:
             owner.replicator.forked.edited(key)
-            owner.shard.apply(Set(key, b"new"))
+            writing.apply(owner.shard, Set(key, b"new"))
             owner.replicator.forked.replaced(key, owner.now_ms())
         evict(world, KEYS[:HALF])
         await never_old(world, KEYS[:HALF])

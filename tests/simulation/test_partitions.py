@@ -12,6 +12,7 @@ from cacheservice.clock import LOGICAL_BITS
 from cacheservice.errors import NotOnDisk, Unavailable
 from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Operation, Set
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FenceKind
 from cacheservice.store import Entry
@@ -193,7 +194,9 @@ def test_a_deposed_primary_loses_a_write_that_has_the_version_of_its_successors(
         key, deposed = key_of(world, "n1", "n2"), world.nodes["n1"]
         isolate(world, "n1")
         version = (await call(world, "n2", Set(key, b"acknowledged"))).version
-        deposed.node.shard.merge(Change.of(key, Entry(b"unacknowledged", version, deposed.clock.now_ms())))
+        merging.merge(
+            deposed.node.shard, Change.of(key, Entry(b"unacknowledged", version, deposed.clock.now_ms()))
+        )
         await heal(world)
         assert (await call(world, "n1", Get(key))).value == b"acknowledged"
 

@@ -20,6 +20,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.outbox.outbox import Outbox
 from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
@@ -88,7 +89,7 @@ class Recorder:
             if not may_differ:
                 return change
         # A write that found nothing to change here may still outdate the entry in another region.
-        change = change or self._shard.confirmation(key)
+        change = change or merging.confirmation(self._shard, key)
         self._add(change, REMOVAL, change.version if is_new else self._shard.next_version(), mode, now)
         return change
 
@@ -100,7 +101,7 @@ class Recorder:
         by_key, now = {change.key: change for change in changes}, self._clock.now_ms()
         for key in keys:
             if (mode := self._namespaces.of(key).regions) is not RegionMode.LOCAL:
-                change = by_key[key] = by_key.get(key) or self._shard.confirmation(key)
+                change = by_key[key] = by_key.get(key) or merging.confirmation(self._shard, key)
                 self._add(change, REMOVAL, self._shard.next_version(), mode, now)
         return list(by_key.values())
 

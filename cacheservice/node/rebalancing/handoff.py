@@ -20,6 +20,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import ByNode, add_receivers, sort_unverified
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer, prefetched
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -217,7 +218,7 @@ class Handoff:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
         shard = self._shard
         for position, found in shard.store.walk(self._position):
-            for batch in _slices(shard.changes_in(found)):
+            for batch in _slices(merging.changes_in(shard, found)):
                 unowned, by_primary = sort_unverified(self._node_id, self._ownership, batch)
                 self.dropped_unowned += sum(shard.drop_unowned(each.key, each.version) for each in unowned)
                 self._ownership.drop_stale(each.key for each in by_primary.pop(self._node_id, ()))
@@ -268,10 +269,10 @@ class Handoff:
         if pass_ is _LAST_PASS and len(self._ownership.configuration.placements) > 1:
             holders = self._ownership.holders
             await self._assign(
-                [each for each in self._shard.removals() if holders(each.key).is_merging], by_node
+                [each for each in merging.removals(self._shard) if holders(each.key).is_merging], by_node
             )
         for position, found in store.walk(self._position, pass_.begin, pass_.end):
-            await self._assign(self._shard.changes_in(found), by_node)
+            await self._assign(merging.changes_in(self._shard, found), by_node)
             if sum(map(len, by_node.values())) >= round_size:
                 yield by_node, position
                 by_node = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import TypeVar
 
 from cacheservice.clock import Clock
@@ -14,6 +15,7 @@ from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import batches
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 
@@ -59,8 +61,10 @@ class Transfer:
         return await self._send_all(node_id, outgoing, term, if_room=if_room)
 
     async def send_states(self, node_id: str, keys: Iterable[str], term: int) -> None:
-        """Sends `Shard.full_state_of` the keys, each read when its batch is sent. They evict nothing."""
-        await self._send_all(node_id, batches(map(self._shard.full_state_of, keys)), term, if_room=True)
+        """Sends `merging.full_state_of` the keys, each read when its batch is sent. They evict nothing."""
+        await self._send_all(
+            node_id, batches(map(partial(merging.full_state_of, self._shard), keys)), term, if_room=True
+        )
 
     async def _send_all(
         self, node_id: str, outgoing: Iterator[tuple[list[Change], int]], term: int, *, if_room: bool
@@ -235,7 +239,7 @@ class HotReplicas:
         for _, found in self._shard.store.walk(end=1 / HOT_PART):
             if not self._ownership.is_stable:
                 return
-            for change in self._shard.changes_in(found):
+            for change in merging.changes_in(self._shard, found):
                 holders = self._ownership.holders(change.key)
                 if holders.primary == self._node_id:
                     for node_id in holders.replicas:

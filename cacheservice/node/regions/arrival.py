@@ -20,6 +20,7 @@ from cacheservice.node.operations import Change
 from cacheservice.node.outbox.messages import TIMEOUT_MS
 from cacheservice.node.outbox.outbox import PENDING, Outbox, Peer, Slot
 from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.shard import merging, room
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, is_collection, pack, tags_of, unpack, value_of
@@ -188,7 +189,7 @@ class Arrival:
             entry.load_ms = 0  # A hash must not outlive the window through a later field.
         packed = pack(entry)
         try:
-            shard.check_write(key, packed)
+            room.check_write(shard, key, packed)
             stored = shard.put(key, entry.version, packed, cold)
         except ResourceExhausted:
             return None
@@ -199,7 +200,7 @@ class Arrival:
         if row.stamp == slot.row.stamp:
             self._outbox.acknowledge_all(row.path, slot, self._now)
         if change is not None or not slot.is_committed:
-            self._commit(change or self._shard.confirmation(row.name), slot)
+            self._commit(change or merging.confirmation(self._shard, row.name), slot)
 
     def _relay(self, row: Row, stamp: int, written: int, change: Change) -> None:
         if row.path is not self._sent_path:

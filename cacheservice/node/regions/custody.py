@@ -20,6 +20,7 @@ from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.region_rows import GAP, REMOVAL, TAG, VALUE, Row
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -270,7 +271,7 @@ class Custody:
 
     def _confirmation(self, slot: Slot) -> Change:
         del self._outbox.unshared[slot]
-        change = self._shard.confirmation(slot.row.name)
+        change = merging.confirmation(self._shard, slot.row.name)
         change.carry(slot.row)
         return change
 

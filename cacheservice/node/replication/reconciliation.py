@@ -31,6 +31,7 @@ from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrites, Listed
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, pack
@@ -138,7 +139,7 @@ class Reconciliation:
                 del listed[key]
 
     def _offer_of(self, key: str, listed: Listed) -> Change | None:
-        state, time = self._shard.state_of(key), listed.replaced_at
+        state, time = merging.state_of(self._shard, key), listed.replaced_at
         entry = state.entry or Entry(b"", state.version, self._clock.now_ms(), absent=True)
         if time is None:
             if state.version <= listed.base or not (listed.base or state.size):
@@ -155,9 +156,9 @@ class Reconciliation:
             is_listed = kind is OfferKind.WRITES and self._is_volatile(change.key)
             return since <= change.version < self._ownership.stale_below and not is_listed
 
-        await self._offer(self._as_deletions(filter(is_offered, self._shard.removals())), kind)
+        await self._offer(self._as_deletions(filter(is_offered, merging.removals(self._shard))), kind)
         for _, found in self._shard.store.walk():
-            await self._offer(filter(is_offered, self._shard.changes_in(found)), kind)
+            await self._offer(filter(is_offered, merging.changes_in(self._shard, found)), kind)
             await asyncio.sleep(0)
 
     def _as_deletions(self, removals: Iterable[Change]) -> Iterator[Change]:
@@ -174,7 +175,7 @@ class Reconciliation:
                 return
             copies = [
                 each
-                for each in self._shard.changes_in(found)
+                for each in merging.changes_in(self._shard, found)
                 if each.version < ownership.stale_below
                 and self._is_volatile(each.key)
                 and self._node_id in layout.holders(each.key).in_sync
@@ -218,7 +219,7 @@ class Reconciliation:
         shard, changes = self._shard, []
         discarded: list[str] = []
         for offer in offers:
-            key, theirs, ours = offer.key, offer.entry, shard.state_of(offer.key).entry
+            key, theirs, ours = offer.key, offer.entry, merging.state_of(shard, offer.key).entry
             guarantee = shard.namespaces.of(key).guarantee
             if theirs is None or guarantee is Guarantee.STRICT or (ours and ours.version == theirs.version):
                 continue
@@ -321,7 +322,7 @@ class Reconciliation:
         shard.block_restore(key)
         if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
             shard.leases.settle(key, shard.next_version())
-        return shard.state_of(key)  # A replica may have an entry that was evicted here.
+        return merging.state_of(shard, key)  # A replica may have an entry that was evicted here.
 
     def _replace(self, key: str, entry: Entry | None, is_fork: bool) -> Change:
         """Stores the other side's entry under a new version, or deletes the key."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.ownership import Ownership
@@ -11,6 +12,7 @@ from cacheservice.node.cluster.transport import Transport
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS
 from cacheservice.node.replication.replicator import Replicator
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 
 
@@ -40,7 +42,7 @@ class HintedHandoff:
             keys = [key for key in keys if ownership.holders(key).primary == primary]
             if primary == self._node_id:
                 ownership.drop_stale(keys)
-                batch, size = next(batches(map(self._shard.full_state_of, keys)))
+                batch, size = next(batches(map(partial(merging.full_state_of, self._shard), keys)))
                 self._hints.remove(change.key for change in batch)
                 acks = await self._replicator.replicate(batch, timeout_for_size_ms(TIMEOUT_MS, size))
                 if not all(isinstance(ack, int) for ack in acks):

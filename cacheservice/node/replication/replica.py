@@ -15,7 +15,7 @@ from cacheservice.node.outbox.backups import Backups
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.replicator import Replicator
-from cacheservice.node.shard import transactions
+from cacheservice.node.shard import merging, transactions
 from cacheservice.node.shard.journal import NOT_DURABLE, Journal
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import origin_of
@@ -56,7 +56,7 @@ class Replica:
     def apply_replicated(
         self, changes: Sequence[Change], sender: str, term: int, timeout_ms: int
     ) -> MaybeDeferred[list[int]]:
-        """Stores a primary's writes; returns the version of each key afterwards, like `Shard.merge`.
+        """Stores a primary's writes; returns the version of each key afterwards, like `merging.merge`.
 
         A change that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
         """
@@ -97,7 +97,7 @@ class Replica:
         for row, change in enumerate(changes):
             if not versions[row] and change.version > self._shard.latest_version:
                 # The clocks differ too much to store this version, or to remember it.
-                versions[row] = self._shard.reject(change.key, self._shard.next_version())
+                versions[row] = merging.reject(self._shard, change.key, self._shard.next_version())
             elif change.kind == CHECK and change.version < versions[row] < self._ownership.first_version:
                 versions[row] = 0  # Asks for the whole entry, which will replace the one here.
         return versions
@@ -106,7 +106,7 @@ class Replica:
         if not self._ownership.is_stable and self._has_offers():
             return [self._merge_or_postpone(change) for change in changes]
         self._discard_unacknowledged(changes)
-        return self._shard.merge_many(changes)
+        return merging.merge_many(self._shard, changes)
 
     def _merge_group(self, changes: list[Change], sender: str) -> list[int]:
         """Merges changes with the same mark: all or none, if they have one and this node may take over."""
@@ -132,7 +132,7 @@ class Replica:
             self._replicator.hints.add(key)
             return change.version
         self._discard_unacknowledged((change,))
-        return self._shard.merge(change)
+        return merging.merge(self._shard, change)
 
     def _discard_unacknowledged(self, changes: Sequence[Change]) -> None:
         """Lets the primary's state replace an unacknowledged write of an earlier term."""
@@ -141,7 +141,7 @@ class Replica:
             if change.version >= first_version or change.kind == CHECK:
                 continue
             held = self._shard.version(change.key)
-            is_same = held == change.version and self._shard.holds_value_of(change)
+            is_same = held == change.version and merging.holds_value_of(self._shard, change)
             if (
                 change.version <= held < first_version
                 and not is_same
@@ -220,15 +220,16 @@ class Replica:
         """
         if not self._has_room(changes) or self._spare_replicas.are_refused(""):
             return [self._accept_one(change, if_room=if_room, is_drain=is_drain) for change in changes]
-        return self._shard.merge_many(changes, cold=if_room)
+        return merging.merge_many(self._shard, changes, cold=if_room)
 
     def restore_if_room(self, changes: Sequence[Change]) -> list[int]:
         """Stores snapshot entries while the node serves; new keys take only free memory. Returns versions."""
         shard = self._shard
         if self._has_room(changes):
-            return shard.merge_many(changes, cold=True)
+            return merging.merge_many(shard, changes, cold=True)
         return [
-            shard.accept_handoff(change, if_room=not shard.holds(change.key), cold=True) for change in changes
+            merging.accept_handoff(shard, change, if_room=not shard.holds(change.key), cold=True)
+            for change in changes
         ]
 
     def _has_room(self, changes: Sequence[Change]) -> bool:
@@ -242,9 +243,11 @@ class Replica:
         if shard.namespaces.awaits_disk(key):
             # It evicts like a write. But a drain must not evict durable entries: all nodes may be stopping.
             is_shared = not shard.namespaces.awaits_disk(f"{shard.store.part_of(key)}:")
-            return shard.accept_handoff(change, if_room=is_drain and not (is_shared or shard.holds(key)))
+            return merging.accept_handoff(
+                shard, change, if_room=is_drain and not (is_shared or shard.holds(key))
+            )
         if packed is None or self._shard.holds(key) or self._ownership.is_strict(key):
-            return self._shard.accept_handoff(change, if_room=if_room)
+            return merging.accept_handoff(self._shard, change, if_room=if_room)
         # Even if the change is refused, a restore must not bring back an older entry of the key.
         self._shard.tombstones.written(key, change.version)
         is_primary = self._ownership.holders(key).targets[:1] == [self._node_id]
@@ -252,7 +255,7 @@ class Replica:
             return 0
         if is_primary or not if_room:
             self._spare_replicas.make_room(key, len(packed))
-        return self._shard.accept_handoff(change, if_room=if_room or not is_primary, cold=if_room)
+        return merging.accept_handoff(self._shard, change, if_room=if_room or not is_primary, cold=if_room)
 
 
 def _reject_not_durable(

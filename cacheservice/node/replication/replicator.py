@@ -23,6 +23,7 @@ from cacheservice.node.operations import CHECK, Change, GroupMark, bytes_in
 from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.schedule import Schedule
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.journal import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
@@ -162,7 +163,7 @@ class Replicator:
                 if change.lease is not None:
                     self._shard.leases.may_exist = True  # On a replica, which must be told of its end.
                 # The key may have been written again since, and that state includes this write.
-                changes[row] = self._shard.confirmation(change.key)
+                changes[row] = merging.confirmation(self._shard, change.key)
                 changes[row].carry(change.row)
                 if change.replaces:
                     changes[row].mark_replacing()
@@ -250,7 +251,7 @@ class Replicator:
             for key in group.keys:
                 own = rows_by_key.pop(key, [len(changes)])
                 if own[0] == len(changes):
-                    changes.append(self._shard.state_of(key))
+                    changes.append(merging.state_of(self._shard, key))
                     write.acks.append(1)
                 for row in own:
                     # A replica may be unable to use a delta, so each key's last change goes as a whole.
@@ -382,7 +383,7 @@ class Replicator:
         room = self._shard.max_response_bytes - sum([len(key) for key in keys])
         states: list[Change] = []
         for key in keys:
-            state = self._shard.confirmation(key)
+            state = merging.confirmation(self._shard, key)
             check, state.delta = state.delta, None
             room -= state.size
             states.append(check if check is not None and room < 0 and states else state)

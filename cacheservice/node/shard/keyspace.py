@@ -22,8 +22,10 @@ from cacheservice.node.collections.encoding import (
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, own_expiry, start_of
 from cacheservice.node.operations import Transaction
+from cacheservice.node.shard import expiry, reading
+from cacheservice.node.shard.collections import next_expiry_ms
 from cacheservice.node.shard.namespaces import RegionMode
-from cacheservice.node.shard.shard import Shard, next_expiry_ms
+from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, Packed, unpack, value_start
 
 _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
@@ -124,17 +126,17 @@ class Keyspace:
         The time to live is as in `expire` if it is `exact`, or if the transaction reads the key too.
         """
         self.check_value_size(len(value))
-        head = Entry(b"", 0, self.now, load_ms=self._shard.implicit_load_ms(key))
+        head = Entry(b"", 0, self.now, load_ms=expiry.implicit_load_ms(self._shard, key))
         if ttl_ms and (exact or key in self._operation.reads):
             head.expires = self._exact_expiry(key, ttl_ms)
             if head.load_ms:  # A loaded value and no lock: Django's get_or_set writes conditionally.
                 head.stale_ms = self._shard.namespaces.of(key).stale_ms
         else:
-            times = self._shard.expiry_times(key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
+            times = expiry.expiry_times(self._shard, key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
             head.expires, head.stale_ms, head.stale_if_error_ms = times
         may_be_lock = ttl_ms and exact and not head.load_ms
         if not may_be_lock:
-            self._shard.limit_to_window(key, head)
+            expiry.limit_to_window(self._shard, key, head)
         self.mark_replaced(key)
         self._stage(key, Item("value", head, value))
 
@@ -214,7 +216,7 @@ class Keyspace:
         self.check_value_size(len(entry.value))
         expires = self._exact_expiry(key, entry.expires - self.now if entry.expires else 0)
         head = Entry(b"", 0, self.now, expires, tags=entry.tags, collection=entry.collection)
-        self._shard.limit_to_window(key, head.derived_from(entry))
+        expiry.limit_to_window(self._shard, key, head.derived_from(entry))
         if entry.collection:
             check_size(len(entry.value), self._shard.max_collection_bytes)
             data = NO_IDS + entry.value
@@ -263,7 +265,7 @@ class Keyspace:
         if key in self._operation.writes:
             packed = shard.store.peek(key, now)
         elif key in self._operation.reads:
-            packed = shard.read_fresh(key, now)
+            packed = reading.read_fresh(shard, key, now)
         else:
             raise InvalidArgument.of("key", "one that the transaction has declared", format_key(key))
         if packed is None:
@@ -301,12 +303,12 @@ class Keyspace:
 
     def _next_head(self, key: str, collection: bool) -> Entry:
         item = self.item(key)
-        expires = item.head.expires if item.kind else self._shard.expiry_times(key, 0, 0, self.now)[0]
+        expires = item.head.expires if item.kind else expiry.expiry_times(self._shard, key, 0, 0, self.now)[0]
         tags = item.head.tags if item.kind else ()
         head = Entry(b"", 0, self.now, expires, tags=tags, collection=collection)
         if item.kind:
             return head.derived_from(item.head)
-        self._shard.limit_to_window(key, head)
+        expiry.limit_to_window(self._shard, key, head)
         return head
 
     def _exact_expiry(self, key: str, ttl_ms: int) -> int:

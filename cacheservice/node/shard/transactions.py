@@ -13,6 +13,7 @@ from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
 from cacheservice.node.collections.edit import Patch, composed
 from cacheservice.node.collections.stored import expire_with_fields, ids_only_entry, start_of
 from cacheservice.node.operations import Change, Run, Success, Transaction, TransactionResult
+from cacheservice.node.shard import merging, room
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
 from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
@@ -37,7 +38,7 @@ def execute(
     if operation.request_id and (recorded := _recorded(shard, operation, keyspace.now)) is not None:
         if result_bytes(operation, recorded) > room:
             raise too_large()
-        return recorded, [shard.confirmation(key) for key in operation.keys]
+        return recorded, [merging.confirmation(shard, key) for key in operation.keys]
     if len(operation.writes) > 1:
         shard.unconfirmed.check_room()
         if shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES):
@@ -50,13 +51,13 @@ def execute(
 
 
 def merge(shard: Shard, group: list[Change]) -> list[int]:
-    """Merges the changes of a group on a replica like `Shard.merge_many`, but all or none.
+    """Merges the changes of a group on a replica like `merging.merge_many`, but all or none.
 
     Outside strict namespaces, an entry that does not fit counts as stored and then evicted.
     """
     if shard.namespaces.of(group[0].key).is_strict and not _fits(shard, group):
         return [0] * len(group)
-    versions = shard.merge_many(group)
+    versions = merging.merge_many(shard, group)
     if shard.journal is not None:
         shard.journal.keep_together([each.key for each in group])
     return versions
@@ -65,7 +66,7 @@ def merge(shard: Shard, group: list[Change]) -> list[int]:
 def _fits(shard: Shard, changes: list[Change]) -> bool:
     entries = [(each.key, each.packed) for each in changes if not shard.holds(each.key, each.version)]
     try:
-        shard.make_room({key: packed for key, packed in dict(entries).items() if packed is not None})
+        room.make_room(shard, {key: packed for key, packed in dict(entries).items() if packed is not None})
     except ResourceExhausted:
         return False
     return True
@@ -100,7 +101,7 @@ def _commit(
         sizes.update({key: len(entries[key]) if key in entries else 0 for key in staged})
         if shard.unconfirmed.overflows(sizes, shard.max_response_bytes):
             raise Postponed(_GROUP_IS_FULL)
-    shard.check_room(entries)
+    room.check_room(shard, entries)
     if staged and len(operation.writes) > 1 and shard.makes_deltas:
         # A write may have changed nothing only because of an earlier one, which a replica lacks.
         shard.unconfirmed.add(version, list(operation.writes))
@@ -116,7 +117,7 @@ def _commit(
             changes.append(Change(key, version, None))
         else:
             shard.block_restore(key)
-            changes.append(shard.confirmation(key))
+            changes.append(merging.confirmation(shard, key))
         if key in operation.writes:
             shard.count_write(key, key in staged and key not in entries, now)
     for key in missed:

@@ -27,6 +27,7 @@ from cacheservice.node.operations import Change, Result
 from cacheservice.node.primary import Primary
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.routing import MAX_HOPS
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.columns import Errors, Reads, Writes
 from cacheservice.rpc.server import MaybePending, internal_error, remaining_ms
 from cacheservice.server.codecs import columns as codec
@@ -291,7 +292,7 @@ class PeerExchange:
         if all(change is not None for change in changes):
             return held
         rejected = replication.rejected(sent, changes).items()
-        refused = {row: self._node.shard.reject(key, version) for row, (key, version) in rejected}
+        refused = {row: merging.reject(self._node.shard, key, version) for row, (key, version) in rejected}
         return then(held, partial(_with_refused, changes, refused))
 
 

@@ -17,6 +17,7 @@ from cacheservice.certificates import Tls
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.operations import Delete
+from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.compression import MAX_NAMESPACES, train_inline
 from cacheservice.server.app import NodeServer
 from cacheservice.store import Dictionary, is_compressed, number_in
@@ -57,12 +58,12 @@ class Compressing:
     def fill(self, prefix: str = "a:", kind: str = "person") -> dict[str, bytes]:
         """Writes values until they are compressed; returns them."""
         entries = {f"{prefix}{number}": value(number, kind) for number in range(COUNT)}
-        self.shard.set_many([(*entry, 0, 0) for entry in entries.items()] * 2, with_changes=False)
+        writing.set_many(self.shard, [(*entry, 0, 0) for entry in entries.items()] * 2, with_changes=False)
         assert all(map(self.dictionary_of, entries))
         return entries
 
     def dictionary_of(self, key: str) -> Dictionary:
-        held = self.shard.store.peek(key, self.shard._clock.now_ms())
+        held = self.shard.store.peek(key, self.shard.clock.now_ms())
         assert held is not None
         assert is_compressed(held)
         return self.compression._dictionaries[number_in(held)]
@@ -73,7 +74,7 @@ class Compressing:
     def forget(self, entries: dict[str, bytes]) -> None:
         """Deletes the entries of a namespace, and has their dictionaries dropped."""
         for key in list(entries):
-            self.shard.apply(Delete(key))
+            writing.apply(self.shard, Delete(key))
         self.compression._trainers.clear()
         self.compression._needs_sweep = True
         while self.compression.maintain():
@@ -174,7 +175,9 @@ async def test_a_dictionary_is_taken_though_its_response_comes_too_late(
     def answer(request: pb.ExchangeRequest) -> Answer:
         response = hits(request)
         response.batch_id = request.batch_id
-        response.get.values[:] = node.shard.get_many(list(request.get.keys), keep_compressed=True).values
+        response.get.values[:] = reading.get_many(
+            node.shard, list(request.get.keys), keep_compressed=True
+        ).values
         response.get.compressed.append(0)
         message = pb.Dictionary(number=dictionary.number, data=dictionary.data)
         return [pb.ExchangeResponse(dictionary=message), response] if "a:0" in request.get.keys else response
@@ -196,7 +199,7 @@ async def test_responses_are_cut_by_the_size_of_the_decompressed_values(
 ) -> None:
     entries = node.fill()
     node.shard.max_response_bytes = sum(map(len, entries.values()))
-    reads = node.shard.get_many(list(entries), keep_compressed=True)
+    reads = reading.get_many(node.shard, list(entries), keep_compressed=True)
     assert reads.compressed
     assert reads.errors.keys() == set(range(COUNT)) - reads.compressed.keys() != set()
     assert await (await connect(node.address)).get_many(entries) == entries
@@ -307,7 +310,9 @@ async def test_a_dictionary_is_only_for_those_who_may_read_all_that_it_was_learn
     node = Compressing(await started(stack, compression="dictionary", **settings))
     own = node.fill("own:", "place")
     if prefix == "other:":
-        node.shard.set_many([(f"{n}:", value(n), 0, 0) for n in range(MAX_NAMESPACES)], with_changes=False)
+        writing.set_many(
+            node.shard, [(f"{n}:", value(n), 0, 0) for n in range(MAX_NAMESPACES)], with_changes=False
+        )
     entries = node.fill(prefix)
     cache = await connect(node.address, routing="proxy", tls=Tls(tls.ca, server_name=NAME, token=token))
     found = await cache.get_many(["forbidden:1", *entries, *own], return_errors=True)

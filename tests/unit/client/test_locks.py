@@ -14,6 +14,7 @@ import pytest
 from cacheservice.client import Client, JsonCodec, Lock, SetResult, SyncClient, SyncLock, locks
 from cacheservice.errors import DeadlineExceeded, InvalidArgument, LockBusy, LockLost, OutcomeUnknown
 from cacheservice.node.operations import Delete, DeleteOutcome, Get, Operation
+from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.codecs import decode
@@ -40,7 +41,7 @@ class Network:
 
     async def _call(self, operation: Operation) -> Any:
         await asyncio.sleep(self.delay())
-        result, _ = self.shard.apply(operation)
+        result, _ = writing.apply(self.shard, operation)
         await asyncio.sleep(self.delay())
         if self.faults and (fault := self.faults.pop(0)):
             raise fault("no response")

@@ -15,6 +15,7 @@ from cacheservice.node.operations import (
     SetResult,
     Success,
 )
+from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
@@ -32,10 +33,10 @@ class Fixture:
         self.shard = Shard("n1", store, self.clock, Namespaces(policy), Random(1))
 
     def do(self, operation: Operation) -> Success:
-        return self.shard.apply(operation)[0]
+        return writing.apply(self.shard, operation)[0]
 
     def read(self, key: str = "a") -> GetResult:
-        return self.shard.get(Get(key, lease=True))
+        return reading.get(self.shard, Get(key, lease=True))
 
     def token(self, key: str = "a") -> bytes:
         lease = self.read(key).lease

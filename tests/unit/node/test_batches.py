@@ -13,6 +13,7 @@ from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS
 from cacheservice.errors import EntryTooLarge, NoOwnerReachable
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.operations import Change, Delete, Get, GetOutcome, Operation, Set
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.columns import Reads, Writes, rows_of
 from cacheservice.node.tasks import resolve
 from cacheservice.store import Entry
@@ -97,7 +98,7 @@ async def test_a_key_that_is_written_twice_has_two_versions_even_after_a_clock_f
     cluster = await Cluster().start("n1")
     shard = cluster.nodes["n1"].shard
     ahead = cluster.clock.wall_ms() + 10 * MAX_AHEAD_MS << LOGICAL_BITS
-    shard.merge(Change.of("k", Entry(b"v", ahead, 0)))
+    merging.merge(shard, Change.of("k", Entry(b"v", ahead, 0)))
     written = await resolve(
         cluster.nodes["n1"].coordinator.set_many(rows_of(["k", "k"], [b"1", b"2"], [], []), TIMEOUT_MS)
     )

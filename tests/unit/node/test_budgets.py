@@ -23,7 +23,7 @@ from cacheservice.node.pubsub.backlog import (
     MessagePosition,
     SessionQueue,
 )
-from cacheservice.node.shard import events, leases, tombstones
+from cacheservice.node.shard import events, leases, merging, reading, tombstones, writing
 from cacheservice.node.shard.events import ChangeEvent, Events, Lost
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -54,13 +54,13 @@ def shard(budgets: Budgets, monkeypatch: pytest.MonkeyPatch) -> Shard:
 
 
 def lease(shard: Shard, key: str) -> bytes:
-    given = shard.get(Get(key, lease=TO_LOAD)).lease
+    given = reading.get(shard, Get(key, lease=TO_LOAD)).lease
     assert isinstance(given, Lease)
     return given.token
 
 
 def fail(shard: Shard, key: str) -> None:
-    shard.apply(Release(key, lease(shard, key), key[::-1]))
+    writing.apply(shard, Release(key, lease(shard, key), key[::-1]))
 
 
 def invalidate(shard: Shard, pattern: str, kind: FenceKind = FenceKind.PREFIX) -> None:
@@ -102,12 +102,12 @@ def test_a_table_evicts_only_from_accounts_above_an_equal_share(
 
 
 def test_a_deleted_value_stays_deleted_however_much_another_application_deletes(shard: Shard) -> None:
-    _, late_copy = shard.apply(Set("shop:1", b"old"))
-    shard.apply(Delete("shop:1"))
+    _, late_copy = writing.apply(shard, Set("shop:1", b"old"))
+    writing.apply(shard, Delete("shop:1"))
     for number in range(MANY):
-        shard.apply(Delete(f"greedy:{number}"))
+        writing.apply(shard, Delete(f"greedy:{number}"))
     assert late_copy is not None
-    shard.merge(late_copy)
+    merging.merge(shard, late_copy)
     assert len(shard.tombstones) < MANY
     assert not shard.holds("shop:1")
 
@@ -136,7 +136,7 @@ def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Sha
         fail(shard, f"greedy:failed:{number}")
     assert shard.leases.held < MANY
     assert shard.leases.is_held_with("shop:1", token)
-    assert shard.get(Get("shop:2", lease=TO_LOAD)).load_failure is not None
+    assert reading.get(shard, Get("shop:2", lease=TO_LOAD)).load_failure is not None
 
 
 FILLS: dict[str, Callable[[Shard, str], object]] = {
@@ -182,7 +182,7 @@ def test_slow_watchers_lose_only_their_own_events(shard: Shard, budgets: Budgets
     shop = source.backlog(lambda: None, "shop")
     with source.watched(["shop:"], shop, "shop"):
         for number in range(20):
-            shard.apply(Delete(f"shop:{number}"))
+            writing.apply(shard, Delete(f"shop:{number}"))
     assert [type(news.event) for news, _ in iter(shop.take, None)] == [ChangeEvent] * 20
     assert type(next(iter(slow[0].take, None))[0].event) is Lost
     for backlog in slow:

@@ -18,6 +18,7 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
 )
+from cacheservice.node.shard import writing
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import (
@@ -70,7 +71,7 @@ async def test_versions_grow_across_a_failover_to_a_slower_clock(cluster: Cluste
 async def test_when_the_caller_goes_another_node_still_stands_in_for_a_replica(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     owner = cluster.nodes["n2"]
-    _, change = owner.shard.apply(Set(key, b"v"))
+    _, change = writing.apply(owner.shard, Set(key, b"v"))
     assert change is not None
     cluster.crash("n3")
     commit = owner.primary.commit(owner.router.new_budget(TIMEOUT_MS, 0), [change])

@@ -31,6 +31,7 @@ from cacheservice.node.operations import (
     SetResult,
     Touch,
 )
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.journal import MAX_PENDING_BYTES, NOT_DURABLE, Journal, PendingRecords
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -299,7 +300,7 @@ async def test_a_node_journals_nothing_that_may_build_on_a_lost_transaction() ->
     handed_off = node.replica.accept_handoff(
         changes, "n2", term, if_room=False, sender_entries=0, timeout_ms=TIMEOUT_MS
     )
-    node.shard.state_of("cart:3")
+    merging.state_of(node.shard, "cart:3")
     records = journal.take()
     assert not records.entries
     assert not records.dropped

@@ -10,6 +10,7 @@ from cacheservice.errors import NotReady
 from cacheservice.node.cluster.agreement import LEASE_MS
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Result, Set
+from cacheservice.node.shard import writing
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
@@ -92,7 +93,7 @@ async def test_a_replica_that_lacks_the_entry_asks_the_primary(cluster: Cluster)
 
 
 async def test_a_replica_that_is_behind_the_caller_asks_the_primary(cluster: Cluster) -> None:
-    cluster.nodes["n1"].shard.apply(Set(KEY, b"w"))
+    writing.apply(cluster.nodes["n1"].shard, Set(KEY, b"w"))
     known = result(await cluster.one("n1", Get(KEY))).version
     found = result(await cluster.one("n2", Get(KEY, nearest=True)))
     assert (found.value, found.served_by) == (b"v", "n2")

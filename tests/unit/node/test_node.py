@@ -16,6 +16,7 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
 )
+from cacheservice.node.shard import merging, writing
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Packed, unpack
@@ -83,11 +84,11 @@ async def test_writes_of_one_key_that_overtake_each_other_are_all_confirmed(clus
     """The replica has the later one when the earlier comes; both owner and replica end with that."""
     key = key_owned_by("n2", "n3")
     owner = cluster.nodes["n2"]
-    _, earlier = owner.shard.apply(Set(key, b"earlier"))
-    _, later = owner.shard.apply(Set(key, b"later"))
+    _, earlier = writing.apply(owner.shard, Set(key, b"earlier"))
+    _, later = writing.apply(owner.shard, Set(key, b"later"))
     assert earlier is not None
     assert later is not None
-    cluster.nodes["n3"].shard.merge(later)
+    merging.merge(cluster.nodes["n3"].shard, later)
     commit = owner.primary.commit(owner.router.new_budget(TIMEOUT_MS, 0), [earlier])
     assert await resolve(commit) == [2]
     for name in ("n2", "n3"):

@@ -17,6 +17,7 @@ from cacheservice.errors import (
     Unavailable,
 )
 from cacheservice.node.operations import TO_LOAD, GetOutcome, Increment, Transaction, TransactionResult
+from cacheservice.node.shard import writing
 from cacheservice.node.shard.journal import DurableTags, Journal
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.transactions import execute
@@ -161,7 +162,7 @@ async def watch(cluster: Cluster, key: str) -> dict[str, int]:
 async def test_a_watch_fails_if_a_write_was_read_and_then_rolled_back(cluster: Cluster) -> None:
     await run(cluster, f"SET {A} 5")
     watched = await watch(cluster, A)
-    cluster.nodes["n2"].shard.apply(Increment(A, 1))
+    writing.apply(cluster.nodes["n2"].shard, Increment(A, 1))
     assert await run(cluster, f"GET {A}") == ["6"]
     cluster.crash("n2")
     await cluster.one("n1", build([[b"SET", A.encode(), b"7"]], 2, 0, watched))

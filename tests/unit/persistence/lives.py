@@ -14,6 +14,7 @@ from cacheservice.membership import Member
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.ring import Ring, RingMember
@@ -35,7 +36,7 @@ class Life:
         """Writes an entry, and waits for the journal."""
         version = self.node.shard.next_version()
         entry = Entry(Random(key).randbytes(size), version, SystemClock().now_ms())
-        self.node.shard.merge(Change(key, version, pack(entry)))
+        merging.merge(self.node.shard, Change(key, version, pack(entry)))
         await self.flush()
 
     async def flush(self) -> None:

@@ -11,7 +11,7 @@ from cacheservice.clock import LOGICAL_BITS, ManualClock
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import ABSENCE, TO_LOAD, Change, Delete, Get, Set
-from cacheservice.node.shard import tombstones
+from cacheservice.node.shard import merging, reading, tombstones, writing
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -80,17 +80,17 @@ class Starting:
 def copy_is_invalid(at: Starting) -> None:
     change = at.copy(tags=("red",))
     at.shard.fence(Fence(FenceKind.TAG, "red", at.shard.next_version()))
-    at.shard.merge(change)
+    merging.merge(at.shard, change)
 
 
 @pytest.mark.parametrize(
     "happen",
     [
         copy_is_invalid,
-        lambda at: at.shard.merge(at.copy(bytes(MAX_BYTES))),
+        lambda at: merging.merge(at.shard, at.copy(bytes(MAX_BYTES))),
         lambda at: at.node.replica.restore([at.copy(bytes(MAX_BYTES))]),
-        lambda at: at.shard.get(Get(KEYS[0], lease=TO_LOAD)),
-        lambda at: at.shard.merge(Change(KEYS[0], at.shard.next_version(), None, kind=ABSENCE)),
+        lambda at: reading.get(at.shard, Get(KEYS[0], lease=TO_LOAD)),
+        lambda at: merging.merge(at.shard, Change(KEYS[0], at.shard.next_version(), None, kind=ABSENCE)),
     ],
     ids=["invalid copy", "large copy", "no room in a handoff", "lease", "absence"],
 )
@@ -119,7 +119,7 @@ async def test_a_tombstone_of_the_snapshot_outlasts_later_ones(monkeypatch: pyte
     at.blocks.insert(0, SnapshotBlock(TOMBSTONES, JOURNALED, [tombstone_row(KEYS[0], at.version + 1)]))
     late = await at.serve()
     for number in range(10):
-        at.shard.apply(Delete(f"other:{number}"))
+        writing.apply(at.shard, Delete(f"other:{number}"))
     await late.run()
     assert set(at.shard.store) == set(KEYS[1:])
 
@@ -128,9 +128,9 @@ async def test_an_entry_from_a_clock_that_was_ahead_replaces_no_write() -> None:
     at = Starting()
     at.blocks = [at.block(KEYS, at.version + (30_000 << LOGICAL_BITS))]
     late = await at.serve()
-    at.shard.apply(Set(KEYS[0], b"new"))
+    writing.apply(at.shard, Set(KEYS[0], b"new"))
     await late.run()
-    assert at.shard.get(Get(KEYS[0])).value == b"new"
+    assert reading.get(at.shard, Get(KEYS[0])).value == b"new"
 
 
 async def test_what_has_got_its_journal_after_the_snapshot_does_not_go_back() -> None:
@@ -148,7 +148,7 @@ async def test_late_entries_evict_nothing() -> None:
     at.blocks = [at.block([f"cold:{number}" for number in range(1_000)], at.version)]
     late = await at.serve()
     while not at.store.stats.evictions:
-        at.shard.apply(Set(f"new:{at.shard.next_version()}", bytes(100)))
+        writing.apply(at.shard, Set(f"new:{at.shard.next_version()}", bytes(100)))
     evictions = at.store.stats.evictions
     await late.run()
     assert at.store.stats.evictions == evictions

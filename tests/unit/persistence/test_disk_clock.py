@@ -13,6 +13,7 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import ABSENCE, Change, Get, Set
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.persistence.blocks import SnapshotTime
 from cacheservice.persistence.disk_clock import DiskClock, FileTime
 from cacheservice.persistence.files import DataFolder
@@ -51,7 +52,7 @@ class Machine:
 
     async def ttl_ms(self, mode: str) -> int:
         async with self.process(mode, is_killed=True) as process:
-            return process.node.shard.get(Get("key")).ttl_ms
+            return reading.get(process.node.shard, Get("key")).ttl_ms
 
 
 @pytest.fixture
@@ -61,7 +62,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 async def save(process: Life, *, has_snapshot: bool = True) -> None:
-    process.node.shard.apply(Set("key", b"old", ttl_ms=30_000, if_absent=True))
+    writing.apply(process.node.shard, Set("key", b"old", ttl_ms=30_000, if_absent=True))
     await process.flush()
     if has_snapshot:
         await process.snapshot()
@@ -170,7 +171,7 @@ async def test_an_absence_is_written_again_only_after_a_write_or_a_failure(machi
             await save(process, has_snapshot=False)
             machine.clock.advance(31_000)
             for needs_sync, failure in ((True, "no space left"), (True, ""), (False, "")):
-                shard.confirmation("key")
+                merging.confirmation(shard, "key")
                 assert shard.journal.needs_sync(["key"]) == needs_sync
                 shard.journal.take().settle(failure)
                 await process.flush()
@@ -187,9 +188,9 @@ async def test_an_entry_that_was_seen_to_expire_stays_expired(
         await save(process, has_snapshot=False)
         machine.clock.advance(31_000)
         if seen_by == "primary":
-            shard.confirmation("key")
+            merging.confirmation(shard, "key")
         elif seen_by == "replica":
-            shard.merge(Change("key", shard.next_version(), None, kind=ABSENCE))
+            merging.merge(shard, Change("key", shard.next_version(), None, kind=ABSENCE))
         elif seen_by == "handoff":
             shard.journal.record_time()
         assert shard.journal.needs_sync(["key"]) == (seen_by in ("primary", "replica"))

@@ -12,6 +12,7 @@ import pytest
 
 from cacheservice.clock import MAX_FOLLOWED_MS, ManualClock, SystemClock
 from cacheservice.node.operations import Get, Set
+from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.quotas import Quota, Quotas
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence.files import UnusableFiles
@@ -75,11 +76,11 @@ async def test_expired_entries_of_a_journal_take_no_room(tmp_path: Path) -> None
         shard = node.node.shard
         for key in KEYS:
             for number in range(10):
-                shard.apply(Set(f"{key}{number}", value, ttl_ms=1_000))
+                writing.apply(shard, Set(f"{key}{number}", value, ttl_ms=1_000))
                 await node.flush()
                 clock.advance(5_000)
-                shard.get(Get(f"{key}{number}"))
-            shard.apply(Set(key, value))
+                reading.get(shard, Get(f"{key}{number}"))
+            writing.apply(shard, Set(key, value))
         assert node.held() == KEYS
     async with life(tmp_path, clock=clock, max_memory=1 << 20) as node:
         assert node.held() == KEYS
@@ -98,9 +99,9 @@ async def test_a_repeated_fence_is_not_confirmed_before_it_is_on_the_disk(tmp_pa
 
 async def test_a_failing_disk_matters_for_the_tags_of_restored_entries(tmp_path: Path) -> None:
     async with life(tmp_path) as node:
-        node.node.shard.apply(Set("first", b"v", tags=("in-snapshot",)))
+        writing.apply(node.node.shard, Set("first", b"v", tags=("in-snapshot",)))
         await node.snapshot()
-        node.node.shard.apply(Set("second", b"v", tags=("in-journal",)))
+        writing.apply(node.node.shard, Set("second", b"v", tags=("in-journal",)))
     async with life(tmp_path) as node:
         shard = node.node.shard
         assert shard.journal is not None
@@ -114,7 +115,7 @@ async def test_an_expired_entry_of_a_journal_still_replaces_its_predecessor(tmp_
     clock = ManualClock()
     async with life(tmp_path, clock=clock) as node:
         await node.set("first")
-        node.node.shard.apply(Set("first", b"new", ttl_ms=1_000))
+        writing.apply(node.node.shard, Set("first", b"new", ttl_ms=1_000))
     clock.advance(5_000)
     async with life(tmp_path, clock=clock) as node:
         assert not node.held()

@@ -16,6 +16,7 @@ import pytest
 from cacheservice.node.cluster.configuration import Configuration, Seat, Vote
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.operations import ABSENCE, Change
+from cacheservice.node.shard import merging, writing
 from cacheservice.node.shard.intents import ChangeSet, UnsavedChanges
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -27,14 +28,14 @@ from tests.resource_limits import limited
 from tests.unit.persistence.lives import KEYS, Life, life
 
 CHANGES: dict[str, Callable[[Shard], object]] = {
-    "replaced": lambda shard: shard.set_many([("first", b"new", 0, 0)], with_changes=False),
+    "replaced": lambda shard: writing.set_many(shard, [("first", b"new", 0, 0)], with_changes=False),
     "deleted": lambda shard: shard.remove("first", shard.next_version()),
     "invalidated": lambda shard: shard.fence(Fence(FenceKind.PREFIX, "fir", shard.next_version())),
     "repaired": lambda shard: shard.discard("first"),
     "handed off": lambda shard: shard.drop("first", shard.version("first")),
     "evicted, and absent on the primary": lambda shard: (
         shard.store.drop("first"),
-        shard.merge(Change("first", shard.next_version(), None, kind=ABSENCE)),
+        merging.merge(shard, Change("first", shard.next_version(), None, kind=ABSENCE)),
     ),
 }
 each_mode = pytest.mark.parametrize("journal", ["none", "second"])
@@ -58,7 +59,7 @@ async def killed(data: Path, journal: str, **settings: Any) -> AsyncIterator[Lif
 
 
 async def save_keys(node: Life) -> Path:
-    node.node.shard.set_many([(key, b"old", 0, 0) for key in KEYS], with_changes=False)
+    writing.set_many(node.node.shard, [(key, b"old", 0, 0) for key in KEYS], with_changes=False)
     return await node.snapshot()
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from cacheservice.node.cluster.configuration import Vote
 from cacheservice.node.operations import Change
+from cacheservice.node.shard import merging
 from cacheservice.persistence.manifest import MANIFEST_FILES, ManifestFile
 from cacheservice.server.codecs.configuration import vote_from_bytes, vote_to_bytes
 from cacheservice.store import Entry
@@ -82,7 +83,7 @@ async def test_a_lower_version_is_replayed_after_a_discarded_tombstone(tmp_path:
         shard.remove(KEYS[0], 9)
         await node.set(KEYS[1])
         shard.discard(KEYS[0])
-        shard.merge(Change.of(KEYS[0], Entry(b"acknowledged", 5, 0)))
+        merging.merge(shard, Change.of(KEYS[0], Entry(b"acknowledged", 5, 0)))
     async with life(tmp_path) as node:
         assert node.held() == KEYS[:2]
 

@@ -9,6 +9,7 @@ from stat import S_ISDIR
 
 import pytest
 
+from cacheservice.node.shard import merging
 from tests.unit.persistence.lives import life
 from tests.unit.persistence.test_journal import KEYS, left_by, serving
 from tests.unit.persistence.test_snapshots import snapshot
@@ -75,11 +76,11 @@ async def test_a_rollback_to_a_lower_version_is_atomic(disk: Disk, is_torn: bool
     async with life(disk.folder) as first:
         shard = first.node.shard
         await first.set("k")
-        acknowledged = shard.state_of("k")
+        acknowledged = merging.state_of(shard, "k")
         await first.set("k")
-        unacknowledged = shard.state_of("k")
+        unacknowledged = merging.state_of(shard, "k")
         shard.discard("k", is_replaced=True)
-        shard.merge(acknowledged)
+        merging.merge(shard, acknowledged)
         await first.flush()
     [journal] = disk.folder.glob("*/*.journal")
     os.truncate(journal, journal.stat().st_size - is_torn)

@@ -17,6 +17,7 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.succession import Survey, successor
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
@@ -104,9 +105,9 @@ def test_another_process_has_the_same_entries_after_the_time_in_between(
         clock = ManualClock(NOW)
         node = node_with(clock)
         for key, entry in entries.items():
-            node.shard.merge(Change.of(key, entry))
+            merging.merge(node.shard, Change.of(key, entry))
         for key, version in removals.items():
-            node.shard.merge(Change(key, version, None))
+            merging.merge(node.shard, Change(key, version, None))
         await node.invalidations.apply(fences)
         held = [change for key in {*entries, *removals} if (change := node.shard.change(key))]
         expected = {change.key: moved(change.entry, began - NOW - away_ms) for change in held if change.entry}
@@ -118,11 +119,13 @@ def test_another_process_has_the_same_entries_after_the_time_in_between(
             for key, entry in expected.items()
             if not entry.expires or entry.expires + entry.kept_ms > began
         }
-        changes = again.shard.changes_in([row for _, found in again.shard.store.walk() for row in found])
+        changes = merging.changes_in(
+            again.shard, [row for _, found in again.shard.store.walk() for row in found]
+        )
         assert {change.key: change.entry for change in changes} == alive
         for change in held:
             if change.entry is None:
-                again.shard.merge(Change.of(change.key, Entry(b"late", change.version, began)))
+                merging.merge(again.shard, Change.of(change.key, Entry(b"late", change.version, began)))
                 assert not again.shard.holds(change.key)
         assert set(again.shard.fences) == set(node.shard.fences)
         assert again.shard.next_version() > max([0, *(entry.version for entry in entries.values())])
@@ -182,7 +185,7 @@ async def test_the_hottest_come_first_and_every_entry_once() -> None:
     node = node_with(clock)
     keys = [f"{number}" for number in range(8_000)]
     for key in keys:
-        node.shard.merge(Change.of(key, Entry(b"", 1, NOW)))
+        merging.merge(node.shard, Change.of(key, Entry(b"", 1, NOW)))
     for key in keys[:1_000]:
         node.shard.store.get(key, NOW)
     found = [key for block in await blocks_of(node, clock) for key, _ in block.rows]
@@ -195,14 +198,14 @@ async def test_what_is_written_and_removed_meanwhile_does_no_harm() -> None:
     clock = ManualClock(NOW)
     node = node_with(clock)
     for number in range(5_000):
-        node.shard.merge(Change.of(f"{number}", Entry(b"old", 1, NOW)))
+        merging.merge(node.shard, Change.of(f"{number}", Entry(b"old", 1, NOW)))
     blocks = []
     async for block in capture(node.shard, clock):
         blocks.append(block)
         if len(blocks) == 1:
-            node.shard.merge(Change("7", 2, None))
+            merging.merge(node.shard, Change("7", 2, None))
             for number in range(5_000, 9_000):
-                node.shard.merge(Change.of(f"{number}", Entry(b"new", 1, NOW)))
+                merging.merge(node.shard, Change.of(f"{number}", Entry(b"new", 1, NOW)))
     again = await restored(
         sorted(blocks, key=lambda block: block.restore_order), SnapshotTime.of(clock), clock
     )
@@ -234,7 +237,7 @@ async def test_a_snapshot_has_the_fence_of_a_running_sweep_although_it_is_forgot
 ) -> None:
     clock = ManualClock(NOW)
     node, is_captured = node_with(clock), asyncio.Event()
-    node.shard.merge(Change.of("key", Entry(b"old", 1, NOW)))
+    merging.merge(node.shard, Change.of("key", Entry(b"old", 1, NOW)))
     monkeypatch.setattr(node.sweeps, "remove", lambda *_: is_captured.wait())
     applying = asyncio.create_task(node.invalidations.apply([Fence(FenceKind.PREFIX, "k", 2)]))
     await asyncio.sleep(0)

@@ -12,6 +12,7 @@ import pytest
 from cacheservice.clock import ManualClock
 from cacheservice.errors import ResourceExhausted
 from cacheservice.node.operations import Set
+from cacheservice.node.shard import writing
 from cacheservice.persistence.files import DataFolder
 from tests.unit.persistence.lives import life
 
@@ -25,7 +26,7 @@ async def test_versions_stay_above_that_of_an_expired_lock(tmp_path: Path, snaps
             for _ in range(2):
                 await asyncio.sleep(0)
         clock.advance(1_000)
-        process.node.shard.apply(Set("lock", b"holder", ttl_ms=1_000))
+        writing.apply(process.node.shard, Set("lock", b"holder", ttl_ms=1_000))
         token = process.node.shard.version("lock")
         clock.advance(2_000)
         await process.flush()

@@ -10,6 +10,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Set
 from cacheservice.node.rebalancing.handoff import HOT_QUARTERS, QUARTERS
 from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES
+from cacheservice.node.shard import merging
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import NAMES, Cluster
 
@@ -183,5 +184,5 @@ async def test_refused_batches_count_towards_the_rate() -> None:
     node, began = cluster.nodes["n1"], cluster.clock.now_ms()
     for _ in range(5):
         with pytest.raises(PeerUnreachable):
-            await node.handoff._transfer.send("n2", [node.shard.state_of(KEYS[0])], 0, if_room=True)
+            await node.handoff._transfer.send("n2", [merging.state_of(node.shard, KEYS[0])], 0, if_room=True)
     assert cluster.clock.now_ms() - began >= 4_000

@@ -9,6 +9,7 @@ import pytest
 
 from cacheservice.node.operations import Set
 from cacheservice.node.rebalancing.spare_replicas import MAX_SEGMENTS, SCANNED_PER_ENTRY, SpareReplicas
+from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import PartitionedStore, Store
@@ -28,7 +29,7 @@ def full(store: Store | PartitionedStore, *namespaces: str) -> Shard:
         number = 0
         while not store.parts.get(namespace.rstrip(":"), store.parts[""]).stats.evictions:
             number += 1
-            shard.apply(Set(f"{namespace}{'spare' if number % 2 else 'only'}{number}", bytes(1_000)))
+            writing.apply(shard, Set(f"{namespace}{'spare' if number % 2 else 'only'}{number}", bytes(1_000)))
     return shard
 
 
@@ -85,6 +86,6 @@ def test_where_spare_replicas_are_rare_few_entries_are_looked_at() -> None:
     for number in range(5_000):
         spare_replicas.make_room(f"new{number}", 1_000)
         if shard.store.has_room(f"new{number}", 1_000):
-            shard.apply(Set(f"new{number}", bytes(1_000)))
+            writing.apply(shard, Set(f"new{number}", bytes(1_000)))
     assert spare_replicas.dropped > 0
     assert asked.total() < 5_000 * SCANNED_PER_ENTRY + MAX_SEGMENTS * MAX_ENTRIES

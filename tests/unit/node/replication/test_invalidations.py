@@ -12,6 +12,7 @@ from cacheservice.node.operations import Change, Set
 from cacheservice.node.replication import fence_sender
 from cacheservice.node.replication import invalidations as invalidations_module
 from cacheservice.node.replication.invalidations import InvalidationResult
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FENCE_BYTES, Applied, Fence, FenceKind
 from cacheservice.store import Entry
@@ -86,7 +87,7 @@ async def test_what_is_written_afterwards_stays(cluster: Cluster) -> None:
 async def test_writes_of_a_node_whose_clock_is_ahead_are_removed_too(cluster: Cluster) -> None:
     key = key_owned_by("n3", "n4")
     ahead = cluster.clock.wall_ms() + MAX_AHEAD_MS // 2 << LOGICAL_BITS
-    cluster.nodes["n3"].shard.merge(Change.of(key, Entry(b"v", ahead, 0)))
+    merging.merge(cluster.nodes["n3"].shard, Change.of(key, Entry(b"v", ahead, 0)))
     assert (await invalidate(cluster, "n1", FenceKind.PREFIX, key)).removed == 1
     assert cluster.holders(key) == set()
 
@@ -96,7 +97,7 @@ async def test_an_older_write_that_was_in_flight_is_not_taken_in(cluster: Cluste
     await invalidate(cluster, "n1", FenceKind.TAG, "t")
     for name, change in changes.items():
         assert change is not None
-        assert cluster.nodes[name].shard.merge(change) == 0
+        assert merging.merge(cluster.nodes[name].shard, change) == 0
     assert held(cluster) == set()
 
 
@@ -200,7 +201,7 @@ async def test_a_newer_entry_under_another_tag_that_was_missed_stays(cluster: Cl
     key = next(key for key in KEYS if shard.holds(key))
     newer = Entry(b"newer", shard.version(key) + 1, 0, tags=("other",))
     await invalidate(cluster, "n1", FenceKind.TAG, "t")
-    shard.merge(Change.of(key, newer))
+    merging.merge(shard, Change.of(key, newer))
     assert shard.change(key) == Change.of(key, newer)
 
 

@@ -21,6 +21,7 @@ from cacheservice.node.operations import (
     RenewResult,
     Set,
 )
+from cacheservice.node.shard import merging, writing
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.tasks import resolve
@@ -148,13 +149,15 @@ async def test_a_hit_involves_no_replica(cluster: Cluster) -> None:
 async def test_a_late_renewal_revives_no_lease_and_removes_no_value(is_fill: bool) -> None:
     primary = Fixture()
     token = primary.token()
-    grant, renewal = primary.shard.state_of("a"), primary.shard.state_of("a")
-    _, write = primary.shard.apply(Set("a", b"v", lease_token=token) if is_fill else Set("a", b"v", 1))
+    grant, renewal = merging.state_of(primary.shard, "a"), merging.state_of(primary.shard, "a")
+    _, write = writing.apply(
+        primary.shard, Set("a", b"v", lease_token=token) if is_fill else Set("a", b"v", 1)
+    )
     assert write is not None
     for order in permutations((renewal, write)):
         replica = Fixture()
         for change in (grant, *order):
-            replica.shard.merge(change)
+            merging.merge(replica.shard, change)
             replica.clock.advance(10)
         assert (replica.shard.leases.is_held("a"), replica.shard.holds("a")) == (False, is_fill)
 
@@ -162,7 +165,7 @@ async def test_a_late_renewal_revives_no_lease_and_removes_no_value(is_fill: boo
 async def test_a_lease_survives_its_encoding() -> None:
     primary, message = Fixture(), Copies()
     primary.token("b")
-    changes = [primary.shard.state_of(key) for key in "ab"]
+    changes = [merging.state_of(primary.shard, key) for key in "ab"]
     codec.fill(message, changes, 0)
     assert [each and each.lease for each in codec.from_proto(message, 0, Bounds(1_000, 2))] == [
         each.lease for each in changes

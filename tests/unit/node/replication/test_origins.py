@@ -12,6 +12,7 @@ from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.operations import Delete, Increment, IncrementResult, Operation, Set, Touch
 from cacheservice.node.replication.reconciliation import Reconciliation
+from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.origins import MAX_ANNOUNCED
 from cacheservice.node.shard.tombstones import FENCE_MS, Applied, Fence, FenceKind
@@ -98,12 +99,12 @@ async def test_an_old_value_may_move_under_the_prefix_afterwards(cluster: Cluste
 
 async def test_a_fence_holds_before_its_sweep_arrives(cluster: Cluster) -> None:
     shard = cluster.nodes["n1"].shard
-    shard.apply(VALUE)
+    writing.apply(shard, VALUE)
     fence = Fence(FenceKind.TAG, "t", shard.next_version())
     sweep = asyncio.create_task(cluster.nodes["n1"].invalidations.apply([fence]))
     await asyncio.sleep(0)
     assert shard.holds(KEY)
-    shard.apply(Touch(KEY, FENCE_MS))
+    writing.apply(shard, Touch(KEY, FENCE_MS))
     await sweep
     assert not shard.holds(KEY)
 

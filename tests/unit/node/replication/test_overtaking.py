@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from cacheservice.node.operations import TO_LOAD, Get, Release, Set, SetResult, bytes_in
+from cacheservice.node.shard import merging, writing
 from tests.unit.node.cluster import Cluster, keys_owned_by
 
 KEY, OTHER = keys_owned_by("n2", "n3")[:2]
@@ -97,7 +98,10 @@ async def test_values_that_a_confirmation_lacks_fit_into_messages(cluster: Clust
     primary = cluster.nodes["n2"]
     primary.shard.max_response_bytes = 3_000
     for key in keys:
-        primary.shard.apply(Set(key, bytes(1_000)))
+        writing.apply(primary.shard, Set(key, bytes(1_000)))
     cluster.requests.clear()
-    assert await primary.replicator.replicate(list(map(primary.shard.confirmation, keys)), 1_000) == [2] * 6
+    assert (
+        await primary.replicator.replicate([merging.confirmation(primary.shard, key) for key in keys], 1_000)
+        == [2] * 6
+    )
     assert max(bytes_in(each.items) for each in cluster.requests) <= 3_000

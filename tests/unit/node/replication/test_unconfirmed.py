@@ -13,6 +13,7 @@ from cacheservice.errors import Overloaded
 from cacheservice.node.cluster.in_flight import Delivery
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Set
+from cacheservice.node.shard import merging, writing
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.unconfirmed import Unconfirmed
 from cacheservice.ring import Ring, RingMember
@@ -73,7 +74,9 @@ async def test_a_hint_brings_all_linked_transactions() -> None:
 async def test_a_copy_of_hot_entries_brings_no_part() -> None:
     cluster = await LossyCluster(RING).prepare("n3")
     node = cluster.nodes["n2"]
-    await node.hot_replicas._transfer.send("n3", [node.shard.state_of(A)], node.ownership.term, if_room=False)
+    await node.hot_replicas._transfer.send(
+        "n3", [merging.state_of(node.shard, A)], node.ownership.term, if_room=False
+    )
     cluster.crash("n2")
     assert await cluster.values("n1", [A, B]) == [b"0", b"0"]
 
@@ -122,7 +125,7 @@ async def test_a_batch_beyond_one_message_leaves_no_part() -> None:
     cluster = await LossyCluster(RING).prepare("n3")
     node, cluster.response_ms = cluster.nodes["n2"], 100
     node.shard.max_response_bytes = 3_000
-    _, _, changes = node.shard.set_many([(A, bytes(2_000), 0, 0)] * 2, with_changes=True)
+    _, _, changes = writing.set_many(node.shard, [(A, bytes(2_000), 0, 0)] * 2, with_changes=True)
     node.replicator.replicate(changes, 1_000)
     await asyncio.sleep(0.01)
     cluster.crash("n2")
@@ -135,7 +138,7 @@ async def test_a_batch_beyond_one_message_leaves_no_superseded_value() -> None:
     await cluster.begin(f"MSET {A} 2 {B} 2")
     node.shard.max_response_bytes = 3_000
     rows = [(A, bytes(2_000), ttl_ms, 0) for ttl_ms in (0, 10)]
-    _, _, changes = node.shard.set_many(rows, with_changes=True)
+    _, _, changes = writing.set_many(node.shard, rows, with_changes=True)
     assert await node.replicator.replicate(changes, 1_000) == [2, 2]
     assert not any(changes[0] in each.items for each in cluster.requests)
     cluster.crash("n2")
@@ -185,7 +188,7 @@ async def test_messages_and_memory_are_bounded() -> None:
     shard.max_response_bytes = 3_000
     await cluster.begin(f"SETRANGE {A} 2000 x", deaf=["n3"])
     with pytest.raises(Overloaded):
-        shard.apply(Set(B, bytes(2_000)))
+        writing.apply(shard, Set(B, bytes(2_000)))
     waiting = asyncio.create_task(run(cluster, f"SETRANGE {B} 2000 x", via="n2"))
     await asyncio.sleep(0.01)
     assert shard.stored_bytes(B) < 2_000

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.node.operations import Delete, Get, Set
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.compression import MAX_NAMESPACES, TrainingJob
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.persistence.snapshot import capture
@@ -21,7 +22,7 @@ from tests.unit.store.books import check_books
 
 def copy(key: str, sender: Fixture, receiver: Fixture) -> None:
     if change := sender.shard.change(key):
-        receiver.shard.merge(change)
+        merging.merge(receiver.shard, change)
 
 
 def dictionary_of(at: Fixture, namespace: str = "a") -> Dictionary:
@@ -45,7 +46,7 @@ def test_a_new_node_holds_its_first_entry_as_the_sender_has_compressed_it() -> N
     assert own.number != sent.number
     assert own._compressor is None
     assert receiver.is_held_compressed("a:19")
-    assert receiver.shard.get(Get("a:19")).value == record(19)
+    assert reading.get(receiver.shard, Get("a:19")).value == record(19)
 
 
 def test_nodes_that_have_trained_at_the_same_time_agree_on_one_dictionary() -> None:
@@ -65,14 +66,17 @@ def test_a_dictionary_for_other_values_replaces_the_first_everywhere() -> None:
     for key in ("a:499", "a:18"):
         copy(key, sender, receiver)
     assert dictionary_of(receiver).rank == dictionary_of(sender).rank > (2, 0)
-    assert [receiver.shard.get(Get(key)).value for key in ("a:18", "a:19")] == [record(18), record(19)]
+    assert [reading.get(receiver.shard, Get(key)).value for key in ("a:18", "a:19")] == [
+        record(18),
+        record(19),
+    ]
 
 
 def test_a_node_without_compression_holds_the_value_as_it_was_written() -> None:
     receiver = Fixture(Namespaces())
     copy("a:19", after_training(), receiver)
     assert not receiver.is_held_compressed("a:19")
-    assert receiver.shard.get(Get("a:19")).value == record(19)
+    assert reading.get(receiver.shard, Get("a:19")).value == record(19)
 
 
 def test_excerpts_of_one_namespace_never_get_into_the_dictionary_of_another() -> None:
@@ -83,14 +87,14 @@ def test_excerpts_of_one_namespace_never_get_into_the_dictionary_of_another() ->
     assert sender.is_held_compressed("a:99")
     copy("a:99", sender, receiver)
     assert receiver.compression.dictionary_for("a") is None
-    assert receiver.shard.get(Get("a:99")).value == record(99)
+    assert reading.get(receiver.shard, Get("a:99")).value == record(99)
 
 
 def test_a_dictionary_that_was_given_up_is_not_taken_back() -> None:
     at = after_training()
     given_up, random = dictionary_of(at), Random(1)
     for number in range(200):
-        at.shard.apply(Set(f"a:{number}", random.randbytes(300)))
+        writing.apply(at.shard, Set(f"a:{number}", random.randbytes(300)))
     at.compression.adopt(given_up)
     assert at.compression.dictionary_for("a") is None
 
@@ -131,7 +135,7 @@ def test_all_namespaces_come_to_the_dictionaries_of_others_though_their_entries_
         name: rival.id for name, rival in rivals.items()
     }
     assert at.compression.dictionaries == len(names)
-    assert all(at.shard.get(Get(f"{name}:19")).value == record(19) for name in names)
+    assert all(reading.get(at.shard, Get(f"{name}:19")).value == record(19) for name in names)
     check_books(at.store)
 
 
@@ -139,7 +143,7 @@ async def test_a_snapshot_has_no_dictionary_of_a_namespace_without_entries() -> 
     at = after_training()
     at.write("b", range(20))
     for number in range(20):
-        at.shard.apply(Delete(f"a:{number}"))
+        writing.apply(at.shard, Delete(f"a:{number}"))
     dictionaries: dict[str, Dictionary] = {}
     assert [block async for block in capture(at.shard, at.clock, dictionaries)]
     assert dictionaries == {"b": dictionary_of(at, "b")}
@@ -171,5 +175,5 @@ def test_every_copy_can_be_read_whatever_was_trained_and_dropped(
             nodes[receiver].compression.maintain()
     for at, values in zip(nodes, held, strict=True):
         at.search()
-        assert {key: at.shard.get(Get(key)).value for key in at.store} == values
+        assert {key: reading.get(at.shard, Get(key)).value for key in at.store} == values
         check_books(at.store)

@@ -10,6 +10,7 @@ import pytest
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.collections.stored import NO_IDS
 from cacheservice.node.operations import Increment, Set, Touch
+from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.server.codecs import collections as codec
 from cacheservice.server.config import Settings
@@ -61,7 +62,7 @@ def test_a_replica_knows_the_time_to_live_of_the_hash_itself() -> None:
     write(primary, "a", 5, ttl_seconds=600)
     change = primary.shard.change("k")
     assert change is not None
-    replica.shard.merge(change)
+    merging.merge(replica.shard, change)
     write(replica, "b")
     assert_lives_for(replica, 600)
 

@@ -14,6 +14,7 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import InvalidArgument, OutcomeUnknown, Overloaded
 from cacheservice.node.budgets import Accounts
 from cacheservice.node.operations import Change, Delete, Get, Increment, KeyWrite, RateLimit, Set, Touch
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.completions import PINNED_MS, RETENTION_MS, Completions
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -37,8 +38,8 @@ class Pair:
         self.clock.advance(1)
         write.request_id, write.first_sent_at = request_id, self._sent_at.get(request_id)
         self._sent_at.setdefault(request_id, self.clock.now_ms())
-        result, change = shard.apply(write)
-        return result, change or shard.confirmation(write.key)
+        result, change = writing.apply(shard, write)
+        return result, change or merging.confirmation(shard, write.key)
 
 
 @pytest.mark.parametrize(
@@ -55,12 +56,12 @@ class Pair:
 )
 def test_the_replica_repeats_the_result_even_after_later_writes(write: KeyWrite) -> None:
     pair = Pair()
-    pair.primary.apply(Set("k", b"1"))
+    writing.apply(pair.primary, Set("k", b"1"))
     original, change = pair.send(pair.primary, write, 1)
-    _, _, later = pair.primary.set_many([(write.key, b"later", 0, 0)], with_changes=True)
-    pair.replica.merge_many([change, *later])
+    _, _, later = writing.set_many(pair.primary, [(write.key, b"later", 0, 0)], with_changes=True)
+    merging.merge_many(pair.replica, [change, *later])
     assert pair.send(pair.replica, write, 1)[0] == original
-    assert pair.replica.get(Get(write.key)).value == b"later"
+    assert reading.get(pair.replica, Get(write.key)).value == b"later"
 
 
 @given(st.lists(st.integers(0, 7), unique=True))
@@ -70,9 +71,9 @@ def test_lost_and_reordered_changes_never_count_twice(delivered: list[int]) -> N
     for request_id in range(1, 5):
         result, change = pair.send(pair.primary, Increment("k"), request_id)
         results.append(result)
-        messages += [change, pair.primary.full_state_of("k")]
-    pair.replica.merge_many([messages[number] for number in delivered])
-    for row in range(int(pair.replica.get(Get("k")).value or 0)):
+        messages += [change, merging.full_state_of(pair.primary, "k")]
+    merging.merge_many(pair.replica, [messages[number] for number in delivered])
+    for row in range(int(reading.get(pair.replica, Get("k")).value or 0)):
         try:
             assert pair.send(pair.replica, Increment("k"), row + 1)[0] == results[row]
         except OutcomeUnknown:
@@ -84,20 +85,20 @@ def test_a_write_that_was_rolled_back_is_executed_again() -> None:
     pair.send(pair.primary, Increment("k"), 1)
     pair.clock.advance(10)
     pair.primary.completions.term_began(pair.replica.next_version(), 0, pair.clock.now_ms())
-    pair.primary.merge(pair.replica.full_state_of("k"))
+    merging.merge(pair.primary, merging.full_state_of(pair.replica, "k"))
     pair.send(pair.primary, Increment("k"), 1)
-    assert pair.primary.get(Get("k")).value == b"1"
+    assert reading.get(pair.primary, Get("k")).value == b"1"
 
 
 def test_a_late_first_attempt_fails_like_its_retry() -> None:
     pair = Pair()
-    pair.primary.apply(Set("k", b"theirs"))
+    writing.apply(pair.primary, Set("k", b"theirs"))
     lock = Set("k", b"mine", if_absent=True)
     pair.send(pair.primary, lock, 1)
     refusal, _ = pair.send(pair.primary, lock, 1)
-    pair.primary.apply(Delete("k"))
+    writing.apply(pair.primary, Delete("k"))
     lock.first_sent_at = None
-    assert pair.primary.apply(lock)[0] == refusal
+    assert writing.apply(pair.primary, lock)[0] == refusal
 
 
 def test_a_retry_is_refused_after_a_restart_or_the_retention() -> None:
@@ -147,7 +148,7 @@ def small_shard(clock: ManualClock) -> Shard:
 
 def attempt(shard: Shard, write: KeyWrite, first_sent_at: int | None = None) -> object:
     write.request_id, write.first_sent_at = 1, first_sent_at
-    return shard.apply(write)[0]
+    return writing.apply(shard, write)[0]
 
 
 def test_retried_bulk_writes_leave_room_for_increments() -> None:
@@ -170,13 +171,13 @@ def test_other_writes_do_not_evict_the_record_that_stops_a_late_first_attempt(
 ) -> None:
     shard = small_shard(clock := ManualClock())
     attempt(shard, write, clock.now_ms())
-    shard.apply(Set("k", b"7"))
+    writing.apply(shard, Set("k", b"7"))
     for number in range(100):
         clock.advance(1)
         with suppress(Overloaded):
             attempt(shard, Increment(f"other:{number}"), clock.now_ms() if are_retries else None)
     attempt(shard, write)
-    assert shard.get(Get("k")).value == b"7"
+    assert reading.get(shard, Get("k")).value == b"7"
 
 
 def test_a_replica_bounds_the_records_of_retries() -> None:
@@ -184,7 +185,7 @@ def test_a_replica_bounds_the_records_of_retries() -> None:
     replica = small_shard(pair.clock)
     budget = replica.budgets.by_resource["completion records"]
     for number in range(100):
-        replica.merge(pair.send(pair.primary, Increment(str(number)), 1)[1])
+        merging.merge(replica, pair.send(pair.primary, Increment(str(number)), 1)[1])
     assert budget.total <= budget.limit
     replica.completions.expire(pair.clock.now_ms() + RETENTION_MS)
     assert budget.total == 0
@@ -192,9 +193,9 @@ def test_a_replica_bounds_the_records_of_retries() -> None:
 
 def replicate_retry(primary: Shard, replica: Shard, write: KeyWrite, now: int) -> None:
     write.request_id, write.first_sent_at = 1, now
-    _, change = primary.apply(write)
+    _, change = writing.apply(primary, write)
     assert change is not None
-    replica.merge(change)
+    merging.merge(replica, change)
 
 
 @pytest.mark.parametrize("sizes", [(2 << 20, 1), (1, 2 << 20)], ids=["retry", "later write"])
@@ -202,7 +203,9 @@ def test_a_replica_without_room_for_an_entry_still_stops_a_late_first_attempt(si
     replica = small_shard(clock := ManualClock())
     primary = Shard("p", Store(64 << 20), clock, Namespaces(), Random(0))
     replicate_retry(primary, replica, Set("k", bytes(sizes[0])), clock.now_ms())
-    replica.merge_many(primary.set_many([("k", bytes(sizes[1]), 0, 0)], with_changes=True)[2])
+    merging.merge_many(
+        replica, writing.set_many(primary, [("k", bytes(sizes[1]), 0, 0)], with_changes=True)[2]
+    )
     assert replica.completions.may_be_overtaken(["k"], [1])
     with pytest.raises(OutcomeUnknown):
         attempt(replica, Set("k", b"late"))

@@ -20,6 +20,7 @@ from cacheservice.node.operations import (
     Set,
     Touch,
 )
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.compression import (
     MAX_NAMESPACES,
     OTHERS,
@@ -61,7 +62,7 @@ class Fixture:
 
     def write(self, namespace: str, numbers: range, kind: str = "person") -> None:
         rows = [(f"{namespace}:{number}", record(number, kind), 0, 0) for number in numbers]
-        _, errors, _ = self.shard.set_many(rows, with_changes=False)
+        _, errors, _ = writing.set_many(self.shard, rows, with_changes=False)
         assert not errors
 
     def is_held_compressed(self, key: str) -> bool:
@@ -106,7 +107,7 @@ OPERATIONS = st.one_of(
 
 def outcome(shard: Shard, operation: Operation) -> object:
     try:
-        result, change = shard.apply(operation)
+        result, change = writing.apply(shard, operation)
     except CacheServiceError as error:
         return repr(error)
     if isinstance(result, GetResult):
@@ -129,18 +130,20 @@ def test_nobody_can_tell_whether_values_are_compressed(
             at.clock.advance(pause_ms)
         pressed.compression.maintain()
     keys = ["a:1", "a:2", "a:3", "b:1", "plain:1", "bare", "missing"]
-    assert pressed.shard.get_many(keys) == plain.shard.get_many(keys)
-    keep_compressed = pressed.shard.get_many(keys, keep_compressed=True)
+    assert reading.get_many(pressed.shard, keys) == reading.get_many(plain.shard, keys)
+    keep_compressed = reading.get_many(pressed.shard, keys, keep_compressed=True)
     for row, dictionary in (keep_compressed.compressed or {}).items():
         keep_compressed.values[row] = dictionary.decompressor.decompress(keep_compressed.values[row])
     keep_compressed.compressed = None
-    assert keep_compressed == plain.shard.get_many(keys)
-    assert pressed.shard.sizes([Get(key) for key in keys]) == plain.shard.sizes([Get(key) for key in keys])
+    assert keep_compressed == reading.get_many(plain.shard, keys)
+    assert reading.sizes(pressed.shard, [Get(key) for key in keys]) == reading.sizes(
+        plain.shard, [Get(key) for key in keys]
+    )
     held = [
         {
             change.key: (change.version, change.packed)
             for _, found in at.store.walk()
-            for change in at.shard.changes_in(found)
+            for change in merging.changes_in(at.shard, found)
         }
         for at in (pressed, plain)
     ]
@@ -168,10 +171,10 @@ def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch
         at = Fixture(namespaces, max_bytes=32_000)
         at.write("a", range(100))  # To learn from.
         for number in range(100):
-            at.shard.apply(Delete(f"a:{number}"))
+            writing.apply(at.shard, Delete(f"a:{number}"))
         for number in [*range(400)] * 4:
-            if not at.shard.get(Get(f"a:{number}")).value:
-                at.shard.apply(Set(f"a:{number}", record(number) * 3))
+            if not reading.get(at.shard, Get(f"a:{number}")).value:
+                writing.apply(at.shard, Set(f"a:{number}", record(number) * 3))
         stats = at.store.stats
         assert stats.hits < stats.reads / 4
         estimates.append(at.store.curve.estimate(2.0, stats.hits / stats.reads))
@@ -181,7 +184,7 @@ def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch
 def test_what_clients_have_compressed_is_left_alone(at: Fixture) -> None:
     random = Random(1)
     for number in range(1_000):
-        at.shard.apply(Set(f"a:{number}", random.randbytes(300)))
+        writing.apply(at.shard, Set(f"a:{number}", random.randbytes(300)))
     assert at.compression.dictionaries == 0
     assert not any(is_compressed(held) for _, found in at.store.walk() for _, held in found)
 
@@ -190,8 +193,8 @@ def test_a_dictionary_is_given_up_when_it_saves_too_little(at: Fixture) -> None:
     at.write("a", range(100))
     random = Random(1)
     for number in range(200):
-        at.shard.apply(Set(f"a:{number}", random.randbytes(300)))
-    at.shard.apply(Set("a:late", record(1)))
+        writing.apply(at.shard, Set(f"a:{number}", random.randbytes(300)))
+    writing.apply(at.shard, Set("a:late", record(1)))
     assert not at.is_held_compressed("a:late")
 
 
@@ -204,21 +207,23 @@ def test_other_values_get_another_dictionary_and_the_first_lives_as_long_as_it_i
     at.search()
     assert at.compression.dictionaries > 1
     assert first in at.compression._dictionaries.values()
-    assert [at.shard.get(Get(f"a:{number}")).value for number in range(100)] == list(map(record, range(100)))
+    assert [reading.get(at.shard, Get(f"a:{number}")).value for number in range(100)] == list(
+        map(record, range(100))
+    )
     for number in range(500):
-        at.shard.apply(Delete(f"a:{number}"))
+        writing.apply(at.shard, Delete(f"a:{number}"))
     at.write("a", range(500, 1_500), "town")
     at.search()
     assert first not in at.compression._dictionaries.values()
     for number in range(500, 1_500):
-        assert at.shard.get(Get(f"a:{number}")).value == record(number, "town")
+        assert reading.get(at.shard, Get(f"a:{number}")).value == record(number, "town")
 
 
 def test_an_entry_that_has_left_the_store_can_be_read_after_its_dictionary_is_gone(at: Fixture) -> None:
     at.write("a", range(100))
-    changes = [change for _, found in at.store.walk() for change in at.shard.changes_in(found)]
+    changes = [change for _, found in at.store.walk() for change in merging.changes_in(at.shard, found)]
     for number in range(100):
-        at.shard.apply(Delete(f"a:{number}"))
+        writing.apply(at.shard, Delete(f"a:{number}"))
     at.compression._dictionaries.clear()
     assert {change.key: change.entry and change.entry.value for change in changes} == {
         f"a:{number}": record(number) for number in range(100)
@@ -254,7 +259,7 @@ def test_what_was_written_before_there_was_a_dictionary_is_compressed_later(at: 
     assert not at.is_held_compressed("plain:0")
     assert at.store.bytes < size
     assert (list(at.store.ranked_keys()), at.store.stats.sets) == (order, sets)
-    assert at.shard.get(Get("a:0")).value == record(0)
+    assert reading.get(at.shard, Get("a:0")).value == record(0)
     check_books(at.store)
 
 
@@ -294,8 +299,8 @@ def test_of_two_entries_with_one_version_the_larger_value_wins(at: Fixture) -> N
     assert held is not None
     assert at.is_held_compressed("a:99")
     for value, wins in ((record(98), False), (record(99) + b"!", True)):
-        at.shard.merge(Change.of("a:99", Entry(value, held.version, 0)))
-        assert (at.shard.get(Get("a:99")).value == value) is wins
+        merging.merge(at.shard, Change.of("a:99", Entry(value, held.version, 0)))
+        assert (reading.get(at.shard, Get("a:99")).value == value) is wins
 
 
 def test_a_response_is_limited_by_what_values_take_when_they_are_decompressed(at: Fixture) -> None:
@@ -303,9 +308,9 @@ def test_a_response_is_limited_by_what_values_take_when_they_are_decompressed(at
     at.write("a", range(100))
     keys = [f"a:{number}" for number in range(20)]
     for key in keys:
-        at.shard.apply(Set(key, record(1) * 100))
+        writing.apply(at.shard, Set(key, record(1) * 100))
     assert all(map(at.is_held_compressed, keys))
-    reads = at.shard.get_many(keys)
+    reads = reading.get_many(at.shard, keys)
     assert 0 < sum(map(len, reads.values)) <= 100_000
     assert reads.errors
 

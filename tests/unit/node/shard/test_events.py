@@ -14,6 +14,7 @@ from cacheservice.errors import EntryTooLarge, Overloaded
 from cacheservice.node.budgets import Budget
 from cacheservice.node.operations import Change, Delete, Get, Increment, Operation, Set, Touch
 from cacheservice.node.shard import events as events_module
+from cacheservice.node.shard import merging, writing
 from cacheservice.node.shard.events import Backlog, ChangeEvent, Events, Lost, Notification
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -33,7 +34,7 @@ class Fixture:
         return self.events.backlog(self._wake)
 
     def do(self, operation: Operation) -> int:
-        result = self.shard.apply(operation)[0]
+        result = writing.apply(self.shard, operation)[0]
         return int(getattr(result, "version", 0))
 
     def _wake(self) -> None:
@@ -66,8 +67,8 @@ def test_each_write_and_removal_is_an_event(at: Fixture) -> None:
             at.do(Delete("a")),
             at.do(Delete("a")),
         ]
-        [batch], _, _ = at.shard.set_many([("a", b"v", 0, 0)], with_changes=False)
-        _, removal = at.shard.apply(Delete("a"))
+        [batch], _, _ = writing.set_many(at.shard, [("a", b"v", 0, 0)], with_changes=False)
+        _, removal = writing.apply(at.shard, Delete("a"))
         assert removal is not None
         at.do(Get("a"))
     expected = [key("a", version) for version in (*versions, batch, removal.version)]
@@ -80,11 +81,11 @@ def test_copies_are_events_if_they_change_something(at: Fixture) -> None:
     entry = Entry(b"2", version + 1, at.clock.now_ms())
     backlog = at.backlog()
     with at.events.watched([], backlog):
-        at.shard.merge(Change("a", version - 1, None))
-        at.shard.merge(Change.of("a", entry))
-        at.shard.merge(Change.of("a", entry))
-        at.shard.merge(Change("a", version + 2, None))
-        at.shard.merge(Change.of("a", entry))
+        merging.merge(at.shard, Change("a", version - 1, None))
+        merging.merge(at.shard, Change.of("a", entry))
+        merging.merge(at.shard, Change.of("a", entry))
+        merging.merge(at.shard, Change("a", version + 2, None))
+        merging.merge(at.shard, Change.of("a", entry))
     assert told(backlog) == [(key("a", version + 1), 1), (key("a", version + 2), 2)]
 
 
@@ -95,8 +96,8 @@ def test_a_copy_that_removes_an_older_entry_by_the_way_is_an_event(at: Fixture) 
     version = at.do(Set("last", b"1"))
     at.shard.fence(Fence(FenceKind.TAG, "t", version + 5))
     with at.events.watched([], backlog):
-        assert at.shard.merge(Change.of("large", Entry(bytes(1 << 17), version + 1, 1))) == 0
-        assert at.shard.merge(Change.of("fenced", Entry(b"2", version + 2, 1, tags=("t",)))) == 0
+        assert merging.merge(at.shard, Change.of("large", Entry(bytes(1 << 17), version + 1, 1))) == 0
+        assert merging.merge(at.shard, Change.of("fenced", Entry(b"2", version + 2, 1, tags=("t",)))) == 0
     assert told(backlog) == [(key("large", version + 1), 1), (key("fenced", version + 2), 2)]
 
 

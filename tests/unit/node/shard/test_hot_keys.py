@@ -9,6 +9,7 @@ import pytest
 from cacheservice.clock import ManualClock
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Operation, Set, Touch
+from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -150,7 +151,7 @@ class HotShard:
     def heat(self, key: str) -> None:
         for _ in range(10):
             self.clock.advance(100)
-            self.shard.get_many([key] * 2_000)
+            reading.get_many(self.shard, [key] * 2_000)
 
 
 @pytest.fixture
@@ -163,30 +164,30 @@ def hot_of(reads: Reads) -> tuple[tuple[int, ...], int]:
 
 
 def test_answers_tell_which_keys_are_hot(at: HotShard) -> None:
-    at.shard.set_many([(key, b"v", 0, 0) for key in ("a", "b")], with_changes=False)
-    assert hot_of(at.shard.get_many(["a", "b"])) == ((), 0)
+    writing.set_many(at.shard, [(key, b"v", 0, 0) for key in ("a", "b")], with_changes=False)
+    assert hot_of(reading.get_many(at.shard, ["a", "b"])) == ((), 0)
     at.heat("a")
     for values_only in (True, False):
-        reads = at.shard.get_many(["b", "a", "c", "a"], values_only=values_only)
+        reads = reading.get_many(at.shard, ["b", "a", "c", "a"], values_only=values_only)
         assert hot_of(reads) == ((1, 3), HOT_MS)
-    assert at.shard.get(Get("a")) == GetResult(
+    assert reading.get(at.shard, Get("a")) == GetResult(
         GetOutcome.HIT, b"v", reads.versions[1] if reads.versions else 0, 0, 1_000, "n1", hot_ms=HOT_MS
     )
-    assert at.shard.get(Get("b")).hot_ms == 0
+    assert reading.get(at.shard, Get("b")).hot_ms == 0
 
 
 def test_a_key_that_is_not_there_is_not_told_to_be_hot(at: HotShard) -> None:
     at.heat("a")
     assert at.shard.hot_keys(1)[0][0] == "a"
-    assert hot_of(at.shard.get_many(["a", "a"])) == ((), 0)
-    assert at.shard.get(Get("a")).hot_ms == 0
+    assert hot_of(reading.get_many(at.shard, ["a", "a"])) == ((), 0)
+    assert reading.get(at.shard, Get("a")).hot_ms == 0
 
 
 def test_a_strict_key_is_not_told_to_be_hot() -> None:
     at = HotShard(Namespaces(by_name={"lock": NamespacePolicy(is_strict=True)}))
-    at.shard.set_many([("lock:a", b"v", 0, 0)], with_changes=False)
+    writing.set_many(at.shard, [("lock:a", b"v", 0, 0)], with_changes=False)
     at.heat("lock:a")
-    assert hot_of(at.shard.get_many(["lock:a"])) == ((), 0)
+    assert hot_of(reading.get_many(at.shard, ["lock:a"])) == ((), 0)
     assert at.shard.hot_keys(1)[0][0] == "lock:a"
 
 
@@ -194,7 +195,7 @@ def test_a_strict_key_is_not_told_to_be_hot() -> None:
 @pytest.mark.parametrize("operation", [Get("a"), Set("a", b"v"), Delete("a"), Touch("a")])
 def test_operations_of_all_kinds_count(at: HotShard, operation: Operation) -> None:
     for _ in range(20_000):
-        at.shard.apply(operation)
+        writing.apply(at.shard, operation)
     [(key, rate)] = at.shard.hot_keys(10)
     assert key == "a"
     assert rate == pytest.approx(20_000 * 1_000 / DECAY_MS, rel=0.3)
@@ -202,18 +203,18 @@ def test_operations_of_all_kinds_count(at: HotShard, operation: Operation) -> No
 
 @pytest.mark.slow
 def test_batches_of_all_kinds_count(at: HotShard) -> None:
-    at.shard.set_many([("set", b"v", 0, 0)] * 20_000, with_changes=False)
-    at.shard.get_many(["get"] * 20_000)
+    writing.set_many(at.shard, [("set", b"v", 0, 0)] * 20_000, with_changes=False)
+    reading.get_many(at.shard, ["get"] * 20_000)
     for key in ["delete"] * 20_000:
-        at.shard.apply(Delete(key))
+        writing.apply(at.shard, Delete(key))
     rates = dict(at.shard.hot_keys(10))
     assert rates == {key: pytest.approx(4_000, rel=0.3) for key in ("set", "get", "delete")}
 
 
 def test_positions_of_hot_keys_allow_for_rows_that_were_refused(at: HotShard) -> None:
-    at.shard.set_many([("a", b"v", 0, 0)], with_changes=False)
+    writing.set_many(at.shard, [("a", b"v", 0, 0)], with_changes=False)
     at.heat("a")
-    reads = at.shard.get_many(["b", "a"])
+    reads = reading.get_many(at.shard, ["b", "a"])
     refused = {0: InvalidArgument("no"), 2: InvalidArgument("no")}
     assert hot_of(reads.with_refused(dict(refused))) == ((3,), HOT_MS)
 

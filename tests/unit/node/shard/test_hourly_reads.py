@@ -12,6 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from cacheservice.clock import ManualClock
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.operations import Delete, Get, Set
+from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.hourly_reads import HOUR_MS, HOURS, KEPT, KEPT_BYTES, HourlyReads
@@ -91,10 +92,10 @@ def test_reads_count_and_writes_do_not() -> None:
     clock = ManualClock()
     shard = Shard("n1", Store(1 << 24), clock, Namespaces(), Random(1))
     for _ in range(2):
-        shard.apply(Set("written", b"v"))
-        shard.apply(Delete("written"))
-    shard.get(Get("read"))
-    shard.get_many(["read", "missing"])
+        writing.apply(shard, Set("written", b"v"))
+        writing.apply(shard, Delete("written"))
+    reading.get(shard, Get("read"))
+    reading.get_many(shard, ["read", "missing"])
     assert shard.hourly_reads().most_read(1) == [("read", 2), ("missing", 1)]
 
 
@@ -103,7 +104,7 @@ def test_with_a_high_load_a_sample_stands_for_all() -> None:
     shard = Shard("n1", Store(1 << 24), clock, Namespaces(), Random(1))
     for _ in range(1_000):
         clock.advance(10)
-        shard.get_many(["often"] * 90 + ["rare"] * 10)
+        reading.get_many(shard, ["often"] * 90 + ["rare"] * 10)
     (often, most), (rare, few) = shard.hourly_reads().most_read(1)
     assert (often, rare) == ("often", "rare")
     assert 80_000 < most < 100_000

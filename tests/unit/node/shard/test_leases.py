@@ -20,6 +20,7 @@ from cacheservice.node.operations import (
     Renew,
     RenewResult,
 )
+from cacheservice.node.shard import reading
 from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Leases
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
@@ -43,7 +44,7 @@ def test_one_caller_is_given_the_lease_and_its_fill_is_for_all(at: Fixture) -> N
 
 
 def take_short(at: Fixture) -> bytes:
-    lease = at.shard.get(Get("a", lease=TO_LOAD | SHORT_FIRST)).lease
+    lease = reading.get(at.shard, Get("a", lease=TO_LOAD | SHORT_FIRST)).lease
     assert lease is not None
     return lease.token
 
@@ -86,7 +87,7 @@ def test_a_lease_that_expired_long_ago_leaves_the_next_one_short(at: Fixture) ->
 
 
 def test_a_plain_read_neither_takes_nor_sees_the_lease(at: Fixture) -> None:
-    assert at.shard.get(Get("a")).lease is None
+    assert reading.get(at.shard, Get("a")).lease is None
     assert at.shard.leases.held == 0
 
 

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.node.operations import TO_COPY, Get, GetOutcome, GetResult, LoadFailure
+from cacheservice.node.shard import reading
 from cacheservice.node.shard.leases import SLACK_MS, TOO_MANY_LOADS, LoadLimit, LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.ring import Ring, RingMember
@@ -95,9 +96,9 @@ def test_the_others_wait_for_their_turn(at: Fixture) -> None:
 
 
 def test_reads_of_many_keys_say_the_same(at: Fixture) -> None:
-    reads = at.shard.get_many(["a", "b"], lease=True)
+    reads = reading.get_many(at.shard, ["a", "b"], lease=True)
     assert [reads.load_failures[row].may_wait for row in (0, 1)] == [True, True]
-    assert at.shard.get_many(["a", "b"]).load_failures == {}
+    assert reading.get_many(at.shard, ["a", "b"]).load_failures == {}
 
 
 def test_an_old_value_is_served_meanwhile(at: Fixture) -> None:
@@ -111,12 +112,12 @@ def test_an_old_value_is_served_meanwhile(at: Fixture) -> None:
 
 def test_a_fresh_value_is_not_refreshed_early(at: Fixture) -> None:
     at.set(b"v", ttl_ms=100, load_ms=100)
-    assert at.read() == at.shard.get(Get("a"))
+    assert at.read() == reading.get(at.shard, Get("a"))
 
 
 def test_copies_from_elsewhere_are_not_limited(at: Fixture) -> None:
     for key in "abc":
-        assert at.shard.get(Get(key, lease=TO_COPY)).lease is not None
+        assert reading.get(at.shard, Get(key, lease=TO_COPY)).lease is not None
     at.clock.advance(PAUSE_MS)
     assert at.read("d").lease is not None
 

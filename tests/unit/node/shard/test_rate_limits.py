@@ -11,12 +11,13 @@ from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument, WrongKind
 from cacheservice.node.operations import RateLimit, RateLimitResult
+from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from tests.unit.node.leasing import Fixture
 
 
 def take(node: Fixture, limit: int, period_ms: int, burst: int, cost: int = 1) -> tuple[bool, int, int, int]:
-    result, change = node.shard.apply(RateLimit("a", limit, period_ms, burst, cost))
+    result, change = writing.apply(node.shard, RateLimit("a", limit, period_ms, burst, cost))
     assert isinstance(result, RateLimitResult)
     assert result.version == (change.version if change else 0)
     return result.allowed, result.remaining, result.retry_after_ms, result.reset_after_ms
@@ -53,7 +54,7 @@ def test_a_denied_request_writes_nothing() -> None:
     node = Fixture()
     take(node, 3, 1_000, 1)
     node.clock.advance(333)
-    assert node.shard.apply(RateLimit("a", 3, 1_000, 1)) == (RateLimitResult(False, 0, 1, 1), None)
+    assert writing.apply(node.shard, RateLimit("a", 3, 1_000, 1)) == (RateLimitResult(False, 0, 1, 1), None)
 
 
 def test_a_new_rate_applies_at_once_and_used_tokens_stay_used() -> None:

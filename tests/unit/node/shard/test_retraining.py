@@ -9,6 +9,7 @@ import pytest
 
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.node.operations import Delete, Get, Set
+from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.compression import (
     ENTRIES_PER_PAUSE,
     MAX_NAMESPACES,
@@ -46,7 +47,7 @@ def test_an_earlier_dictionary_goes_some_time_after_its_last_entry_and_searches_
     at = with_an_earlier_dictionary(20)
     for left, dictionaries in ((1, 2), (0, 1)):
         for number in range(left, 20):
-            at.shard.apply(Delete(f"a:{number}"))
+            writing.apply(at.shard, Delete(f"a:{number}"))
         assert calls_until_search(at)
         at.search()
         assert at.compression.dictionaries == dictionaries
@@ -70,8 +71,8 @@ def test_entries_give_up_earlier_dictionaries_when_numbers_run_short() -> None:
     at.search()
     assert at.compression.dictionaries == len(at.compression.in_use())
     for name in NAMES:
-        assert at.shard.get(Get(f"{name}:19")).value == record(19)
-        assert at.shard.get(Get(f"{name}:259")).value == record(259, "animal")
+        assert reading.get(at.shard, Get(f"{name}:19")).value == record(19)
+        assert reading.get(at.shard, Get(f"{name}:259")).value == record(259, "animal")
     at.write(NAMES[-1], range(100, 260), "animal")
     assert dictionary_of(at, NAMES[-1]).generation > 1
     check_books(at.store)
@@ -87,7 +88,7 @@ def test_entries_are_decompressed_if_the_number_of_a_dictionary_that_was_given_u
     write_random(at, "tenant0")
     at.search()
     assert not at.is_held_compressed("tenant0:0")
-    assert at.shard.get(Get("tenant0:0")).value == record(0)
+    assert reading.get(at.shard, Get("tenant0:0")).value == record(0)
     at.compression.adopt(Dictionary(DATA, 0, names[-1], 1))
     assert at.compression.dictionary_for(names[-1])
     check_books(at.store)
@@ -96,7 +97,7 @@ def test_entries_are_decompressed_if_the_number_of_a_dictionary_that_was_given_u
 def write_random(at: Fixture, namespace: str) -> None:
     random = Random(1)
     for _ in range(20):
-        at.shard.apply(Set(f"{namespace}:random", random.randbytes(300)))
+        writing.apply(at.shard, Set(f"{namespace}:random", random.randbytes(300)))
 
 
 def test_a_dictionary_that_got_no_number_is_trained_again_as_soon_as_before() -> None:
@@ -145,7 +146,7 @@ def test_a_dictionary_is_trained_and_kept_only_if_it_saves_a_quarter(part: float
     at = Fixture(run_training=never)
     at.compression.adopt(Dictionary(values[0], 0, "a", 1))
     for value in values[1:]:
-        at.shard.apply(Set("a:1", value))
+        writing.apply(at.shard, Set("a:1", value))
     assert at.is_held_compressed("a:1") == is_worth_it
 
 

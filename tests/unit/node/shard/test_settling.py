@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from cacheservice.node.operations import Change, Delete, GetOutcome, Increment, NotStored, Renew, Touch
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from cacheservice.node.shard.settling import LONG_AGO, MAX_TERMS, ChangeTimes
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -20,7 +21,7 @@ POLICY = NamespacePolicy(
 Step = Callable[[Fixture], object]
 CHANGES: dict[str, Step] = {
     "delete": lambda node: node.do(Delete("a")),
-    "replicated": lambda node: node.shard.merge(Change("a", node.shard.next_version(), None)),
+    "replicated": lambda node: merging.merge(node.shard, Change("a", node.shard.next_version(), None)),
     "tag": lambda node: node.shard.fence(Fence(FenceKind.TAG, "t", node.shard.next_version())),
     "prefix": lambda node: node.shard.fence(Fence(FenceKind.PREFIX, "", node.shard.next_version())),
     "gap": lambda node: node.shard.settling.term_began(lambda _: True, has_gap=True),
@@ -80,7 +81,7 @@ def test_the_beginning_of_an_implicit_load_counts() -> None:
     node.do(Delete("a"))
     node.token()
     node.clock.advance(2 * SETTLE_MS)
-    node.shard.set_many([("a", b"old", 0, 0)], with_changes=False)
+    writing.set_many(node.shard, [("a", b"old", 0, 0)], with_changes=False)
     assert node.read().outcome is GetOutcome.MISS
 
 
@@ -88,20 +89,20 @@ def test_a_lease_from_a_handoff_may_be_of_any_age() -> None:
     primary, successor = settled(), settled()
     token = primary.token()
     successor.shard.leases.term_began(primary.shard.next_version(), lambda _: True)
-    successor.shard.merge(primary.shard.full_state_of("a"))
+    merging.merge(successor.shard, merging.full_state_of(primary.shard, "a"))
     assert successor.set(lease_token=token).reason is NotStored.LEASE_VOID
 
 
 def test_an_overtaken_deletion_opens_the_window() -> None:
     node = settled()
-    node.shard.merge_many([Change.of("a", Entry(b"v", 2, 0)), Change("a", 1, None)])
+    merging.merge_many(node.shard, [Change.of("a", Entry(b"v", 2, 0)), Change("a", 1, None)])
     assert window_end(node)
 
 
 def test_only_the_loader_of_a_changed_key_is_told() -> None:
     node = settled()
     node.do(Delete("a"))
-    leases = node.shard.get_many(["a", "b"], lease=True).leases
+    leases = reading.get_many(node.shard, ["a", "b"], lease=True).leases
     assert [lease.recently_changed for lease in leases.values()] == [True, False]
 
 

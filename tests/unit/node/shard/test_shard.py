@@ -26,6 +26,7 @@ from cacheservice.node.operations import (
     Touch,
     TouchResult,
 )
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import (
@@ -46,7 +47,7 @@ class Fixture:
         self.shard = Shard("n1", store, self.clock, namespaces or Namespaces(), Random(1))
 
     def do(self, operation: Operation) -> Success:
-        return self.shard.apply(operation)[0]
+        return writing.apply(self.shard, operation)[0]
 
     def set(self, key: str, value: bytes = b"v", **fields: object) -> SetResult:
         result = self.do(Set(key, value, **fields))  # type: ignore[arg-type]
@@ -54,7 +55,7 @@ class Fixture:
         return result
 
     def value(self, key: str) -> bytes | None:
-        found = self.shard.get(Get(key))
+        found = reading.get(self.shard, Get(key))
         return None if found.outcome is GetOutcome.MISS else bytes(found.value)
 
 
@@ -66,7 +67,7 @@ def at() -> Fixture:
 def test_what_was_set_is_read_with_all_that_belongs_to_it(at: Fixture) -> None:
     version = at.set("a", b"value", ttl_ms=5_000).version
     at.clock.advance(1_500)
-    found = at.shard.get(Get("a"))
+    found = reading.get(at.shard, Get("a"))
     assert (found.outcome, found.value, found.version) == (GetOutcome.HIT, b"value", version)
     assert (found.ttl_ms, found.age_ms, found.served_by) == (3_500, 1_500, "n1")
 
@@ -74,7 +75,7 @@ def test_what_was_set_is_read_with_all_that_belongs_to_it(at: Fixture) -> None:
 def test_no_ttl_means_no_expiry(at: Fixture) -> None:
     at.set("a")
     at.clock.advance(10**12)
-    found = at.shard.get(Get("a"))
+    found = reading.get(at.shard, Get("a"))
     assert (found.outcome, found.ttl_ms) == (GetOutcome.HIT, 0)
 
 
@@ -82,17 +83,17 @@ def test_an_entry_expires_then_is_stale_then_gone(at: Fixture) -> None:
     at.set("a", b"v", ttl_ms=1_000, stale_ms=500)
     seen = []
     for _ in range(4):
-        seen.append(at.shard.get(Get("a")).outcome)
+        seen.append(reading.get(at.shard, Get("a")).outcome)
         at.clock.advance(499)
     at.clock.advance(4)
     assert seen == [GetOutcome.HIT, GetOutcome.HIT, GetOutcome.HIT, GetOutcome.STALE]
-    assert at.shard.get(Get("a")).outcome is GetOutcome.MISS
+    assert reading.get(at.shard, Get("a")).outcome is GetOutcome.MISS
 
 
 def test_a_known_version_is_not_sent_again(at: Fixture) -> None:
     version = at.set("a", b"value").version
-    assert at.shard.get(Get("a", known_version=version)).value == b""
-    assert at.shard.get(Get("a", known_version=version - 1)).value == b"value"
+    assert reading.get(at.shard, Get("a", known_version=version)).value == b""
+    assert reading.get(at.shard, Get("a", known_version=version - 1)).value == b"value"
 
 
 def test_conditions(at: Fixture) -> None:
@@ -116,9 +117,9 @@ def test_an_expired_entry_is_absent_to_conditions(at: Fixture) -> None:
 
 
 def test_a_condition_that_fails_gives_replicas_nothing(at: Fixture) -> None:
-    assert at.shard.apply(Set("a", b"", if_present=True))[1] is None
-    assert at.shard.apply(Get("a"))[1] is None
-    assert at.shard.apply(Touch("a", 5))[1] is None
+    assert writing.apply(at.shard, Set("a", b"", if_present=True))[1] is None
+    assert writing.apply(at.shard, Get("a"))[1] is None
+    assert writing.apply(at.shard, Touch("a", 5))[1] is None
 
 
 def test_delete(at: Fixture) -> None:
@@ -143,7 +144,7 @@ def test_touch_moves_expiry_and_keeps_the_rest(at: Fixture) -> None:
     assert isinstance(touched, TouchResult)
     assert touched.version > before.version
     at.clock.advance(900)
-    found = at.shard.get(Get("a"))
+    found = reading.get(at.shard, Get("a"))
     assert (found.value, found.ttl_ms, found.age_ms) == (b"v", 100, 1_800)
     entry = at.shard.store.peek("a", at.clock.now_ms())
     assert entry is not None
@@ -158,7 +159,7 @@ def test_increment(at: Fixture) -> None:
     assert counted(at, Increment("d", 1, initial=10, ttl_ms=1_000)) == 11
     at.clock.advance(600)
     assert counted(at, Increment("d", 1, ttl_ms=9_000)) == 12
-    assert at.shard.get(Get("d")).ttl_ms == 400
+    assert reading.get(at.shard, Get("d")).ttl_ms == 400
     at.clock.advance(400)
     assert counted(at, Increment("d")) == 1
 
@@ -176,7 +177,7 @@ def test_what_is_no_counter_is_left_alone(at: Fixture, value: bytes) -> None:
     version = at.set("c", value).version
     with pytest.raises(NotACounter):
         at.do(Increment("c"))
-    found = at.shard.get(Get("c"))
+    found = reading.get(at.shard, Get("c"))
     assert (found.value, found.version) == (value, version)
 
 
@@ -215,7 +216,7 @@ def test_ttl_policy_of_the_namespace() -> None:
         ("free", 0, 9_000),
     ]:
         at.set(key, ttl_ms=asked)
-        assert at.shard.get(Get(key)).ttl_ms == expected, key
+        assert reading.get(at.shard, Get(key)).ttl_ms == expected, key
 
 
 def test_jitter_spreads_times_to_live_below_what_was_asked() -> None:
@@ -223,12 +224,12 @@ def test_jitter_spreads_times_to_live_below_what_was_asked() -> None:
     lives = []
     for number in range(1_000):
         at.set(f"k{number}", ttl_ms=60_000)
-        lives.append(at.shard.get(Get(f"k{number}")).ttl_ms)
+        lives.append(reading.get(at.shard, Get(f"k{number}")).ttl_ms)
     assert 40_000 <= min(lives) < 41_000
     assert 49_000 < max(lives) <= 50_000
     assert len(set(lives)) > 900
     at.set("for ever", ttl_ms=0)
-    assert at.shard.get(Get("for ever")).ttl_ms > 0
+    assert reading.get(at.shard, Get("for ever")).ttl_ms > 0
 
 
 def test_an_entry_has_a_time_to_live_whatever_the_jitter() -> None:
@@ -264,18 +265,18 @@ def test_replicas_agree_whatever_the_order_in_which_changes_come(changes: list[C
     for order in permutations(changes):
         at = Fixture()
         for change in order:
-            at.shard.merge(change)
-            at.shard.merge(change)
+            merging.merge(at.shard, change)
+            merging.merge(at.shard, change)
         entry = at.shard.store.peek("a", at.clock.now_ms())
         outcomes.add(entry)
     assert len(outcomes) == 1
 
 
 def test_a_late_copy_does_not_bring_back_what_was_deleted(at: Fixture) -> None:
-    _, change = at.shard.apply(Set("a", b"v"))
+    _, change = writing.apply(at.shard, Set("a", b"v"))
     at.do(Delete("a"))
     assert change is not None
-    assert at.shard.merge(change) > change.version
+    assert merging.merge(at.shard, change) > change.version
     assert at.value("a") is None
     assert len(at.shard.tombstones) == 1
     at.clock.advance(TOMBSTONE_MS)
@@ -285,14 +286,14 @@ def test_a_late_copy_does_not_bring_back_what_was_deleted(at: Fixture) -> None:
 def test_a_newer_write_outdoes_a_tombstone(at: Fixture) -> None:
     deleted = at.do(Delete("a"))
     assert isinstance(deleted, DeleteResult)
-    at.shard.merge(Change.of("a", Entry(b"new", deleted.version + 1, 0)))
+    merging.merge(at.shard, Change.of("a", Entry(b"new", deleted.version + 1, 0)))
     assert at.value("a") == b"new"
     assert len(at.shard.tombstones) == 0
 
 
 def test_writes_here_outdo_what_was_merged(at: Fixture) -> None:
     ahead = at.set("b").version + (10**9 << 16)
-    at.shard.merge(Change.of("a", Entry(b"from a broken clock", ahead, 0)))
+    merging.merge(at.shard, Change.of("a", Entry(b"from a broken clock", ahead, 0)))
     assert at.set("a", b"mine").version == ahead + 1
     assert at.value("a") == b"mine"
 
@@ -300,14 +301,14 @@ def test_writes_here_outdo_what_was_merged(at: Fixture) -> None:
 def test_a_copy_that_does_not_fit_takes_the_older_one_with_it() -> None:
     at = Fixture(max_bytes=1_000)
     version = at.set("a", b"old").version
-    assert at.shard.merge(Change.of("a", Entry(bytes(1_000), version + 1, 0))) == 0
+    assert merging.merge(at.shard, Change.of("a", Entry(bytes(1_000), version + 1, 0))) == 0
     assert at.value("a") is None
 
 
 def test_tombstones_are_bounded(at: Fixture) -> None:
     most = MAX_TOMBSTONE_BYTES // (TOMBSTONE_BYTES + 1_000)
     for number in range(most + 10):
-        at.shard.merge(Change(f"{number:1000}", 1, None))
+        merging.merge(at.shard, Change(f"{number:1000}", 1, None))
     assert len(at.shard.tombstones) == most
     assert at.shard.tombstones.keys()[-1] == f"{most + 9:1000}"
 
@@ -326,13 +327,13 @@ def test_what_is_handed_over_comes_in_if_there_is_room_or_it_need_not_ask() -> N
     at = Fixture(max_bytes=10_000)
     at.set("a", bytes(8_000))
     entry = Entry(bytes(5_000), 9, 0)
-    assert at.shard.accept_handoff(Change.of("b", entry), if_room=True) == 0
+    assert merging.accept_handoff(at.shard, Change.of("b", entry), if_room=True) == 0
     assert (at.value("a"), at.value("b")) == (bytes(8_000), None)
-    assert at.shard.accept_handoff(Change.of("b", Entry(b"small", 9, 0)), if_room=True) == 9
+    assert merging.accept_handoff(at.shard, Change.of("b", Entry(b"small", 9, 0)), if_room=True) == 9
     later = at.shard.next_version()
-    assert at.shard.accept_handoff(Change("a", later, None), if_room=True) == later
+    assert merging.accept_handoff(at.shard, Change("a", later, None), if_room=True) == later
     at.set("c", bytes(8_000))
-    assert at.shard.accept_handoff(Change.of("d", entry), if_room=False) == 9
+    assert merging.accept_handoff(at.shard, Change.of("d", entry), if_room=False) == 9
     assert (at.value("c"), at.value("d")) == (None, bytes(5_000))
 
 
@@ -341,10 +342,10 @@ def test_what_a_fence_covers_is_not_taken_in_and_takes_older_entries_with_it(at:
     assert at.shard.fence(Fence(FenceKind.TAG, "t", old + 10))
     assert not at.shard.fence(Fence(FenceKind.TAG, "t", old + 10))
     tagged = Entry(b"w", old + 5, 0, tags=("t",))
-    assert at.shard.merge(Change.of("user:1", tagged)) == 0
+    assert merging.merge(at.shard, Change.of("user:1", tagged)) == 0
     assert at.value("user:1") is None
-    assert at.shard.merge(Change.of("user:1", entry_with(tagged, version=old + 10))) == 0
-    assert at.shard.merge(Change.of("user:1", entry_with(tagged, version=old + 11))) == old + 11
+    assert merging.merge(at.shard, Change.of("user:1", entry_with(tagged, version=old + 10))) == 0
+    assert merging.merge(at.shard, Change.of("user:1", entry_with(tagged, version=old + 11))) == old + 11
 
 
 def test_writes_here_are_above_all_fences(at: Fixture) -> None:
@@ -358,7 +359,7 @@ def test_writes_here_are_above_all_fences(at: Fixture) -> None:
 
 def test_what_a_clock_beyond_reason_has_written_is_refused(at: Fixture) -> None:
     beyond = at.clock.wall_ms() + 2 * MAX_FOLLOWED_MS << LOGICAL_BITS
-    assert at.shard.merge(Change.of("a", Entry(b"v", beyond, 0))) == 0
+    assert merging.merge(at.shard, Change.of("a", Entry(b"v", beyond, 0))) == 0
     assert not at.shard.fence(Fence(FenceKind.PREFIX, "", beyond))
     assert at.value("a") is None
     assert at.set("a").version < beyond
@@ -370,13 +371,15 @@ def test_a_key_that_comes_twice_in_a_batch_is_merged_in_order(
 ) -> None:
     removal, write = versions
     changes = [Change("a", removal, None), Change.of("a", Entry(b"v", write, 0))]
-    assert at.shard.merge_many(changes, cold=True) == held
+    assert merging.merge_many(at.shard, changes, cold=True) == held
     assert at.shard.holds("a") == (write > removal)
 
 
 def test_only_new_keys_are_merged_as_the_coldest(at: Fixture) -> None:
     at.set("other")
     later = at.set("used").version + 1
-    at.shard.merge_many([Change.of(key, Entry(b"v", later, 0)) for key in ("new", "used")], cold=True)
+    merging.merge_many(
+        at.shard, [Change.of(key, Entry(b"v", later, 0)) for key in ("new", "used")], cold=True
+    )
     [(_, hottest)] = at.shard.store.walk()
     assert [key for key, _ in hottest] == ["used", "other", "new"]

@@ -19,6 +19,7 @@ from cacheservice.node.operations import (
     Touch,
     TouchResult,
 )
+from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.leases import FIRST_PAUSE_MS
 from cacheservice.node.shard.namespaces import NamespacePolicy
@@ -45,7 +46,7 @@ def test_a_stale_entry_is_served_while_one_caller_loads(at: Fixture) -> None:
 def test_an_entry_kept_for_errors_is_missing_until_its_load_fails(at: Fixture) -> None:
     at.set(b"old", ttl_ms=1_000, stale_if_error_ms=60_000)
     at.clock.advance(2_000)
-    assert at.shard.get(Get("a")).outcome is GetOutcome.MISS
+    assert reading.get(at.shard, Get("a")).outcome is GetOutcome.MISS
     assert [store.stats.hits for store in at.shard.store.parts.values()] == [0]
     token = at.token()
     assert at.read().is_awaited
@@ -56,7 +57,7 @@ def test_an_entry_kept_for_errors_is_missing_until_its_load_fails(at: Fixture) -
     waiting = at.read()
     assert (waiting.outcome, waiting.value, waiting.lease) == (GetOutcome.STALE, b"old", None)
     assert waiting.load_failure == LoadFailure("the database is down", FIRST_PAUSE_MS)
-    assert at.shard.get(Get("a")).outcome is GetOutcome.MISS
+    assert reading.get(at.shard, Get("a")).outcome is GetOutcome.MISS
 
 
 def test_what_is_kept_for_errors_is_no_entry_to_conditions(at: Fixture) -> None:
@@ -104,18 +105,18 @@ def test_absence_without_time_to_live_is_not_kept() -> None:
 def test_the_namespace_says_how_long_entries_are_stale_and_kept() -> None:
     at = Fixture(NamespacePolicy(stale_ms=100, stale_if_error_ms=300))
     at.set(ttl_ms=1_000)
-    at.shard.set_many([("b", b"v", 1_000, 0)], with_changes=False)
+    writing.set_many(at.shard, [("b", b"v", 1_000, 0)], with_changes=False)
     at.clock.advance(1_000)
-    reads = at.shard.get_many(["a", "b"])
+    reads = reading.get_many(at.shard, ["a", "b"])
     assert reads.outcomes == [GetOutcome.STALE] * 2
     at.clock.advance(100)
-    assert at.shard.get_many(["a", "b"]).outcomes == [GetOutcome.MISS] * 2
-    assert at.shard.get_many(["a", "b"]).values == [b"", b""]
+    assert reading.get_many(at.shard, ["a", "b"]).outcomes == [GetOutcome.MISS] * 2
+    assert reading.get_many(at.shard, ["a", "b"]).values == [b"", b""]
     for key in ("a", "b"):
         lease = at.read(key).lease
         assert lease is not None
         at.do(Release(key, lease.token, "down"))
-    failed = at.shard.get_many(["a", "b"], lease=True)
+    failed = reading.get_many(at.shard, ["a", "b"], lease=True)
     assert failed.outcomes == [GetOutcome.STALE] * 2
     assert failed.values == [b"v", b"v"]
     assert failed.load_failures[1] == LoadFailure("down", FIRST_PAUSE_MS)
@@ -128,7 +129,7 @@ def test_columns_say_what_single_reads_say(at: Fixture) -> None:
     at.read("held")
     at.clock.advance(10)
     keys = ["a", "stale", "absent", "held", "missing"]
-    columns = at.shard.get_many(keys, lease=True)
+    columns = reading.get_many(at.shard, keys, lease=True)
     for key in ("stale", "missing"):
         at.do(Release(key, columns.leases[keys.index(key)].token))
     singles = Reads.of([at.read(key) for key in keys])

@@ -12,6 +12,7 @@ from cacheservice import Client
 from cacheservice.clock import ManualClock
 from cacheservice.errors import NamespaceFull
 from cacheservice.node.operations import Change, Delete, Get, Increment, RateLimit, Set
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.quotas import Quota, Quotas
 from cacheservice.node.shard.shard import Shard
@@ -26,14 +27,16 @@ PUSH = collections.decode(pb.ListPushRequest(key="s:queue", elements=[b"a"] * 20
 
 
 def merge(shard: Shard, key: str, size: int) -> int:
-    return shard.merge(Change.of(key, Entry(bytes(size), shard.next_version(), 0)))
+    return merging.merge(shard, Change.of(key, Entry(bytes(size), shard.next_version(), 0)))
 
 
 def full_shard(clock: ManualClock) -> Shard:
     store = PartitionedStore(Store(10_000), {"s": Store(10_000)})
     shard = Shard("n1", store, clock, Namespaces(by_name={"s": NamespacePolicy(is_strict=True)}), Random(1))
-    shard.apply(PUSH)
-    _, errors, _ = shard.set_many([(f"s:{n}", VALUE, 1_000, 0) for n in range(100)], with_changes=False)
+    writing.apply(shard, PUSH)
+    _, errors, _ = writing.set_many(
+        shard, [(f"s:{n}", VALUE, 1_000, 0) for n in range(100)], with_changes=False
+    )
     assert {type(error) for error in errors.values()} == {NamespaceFull}
     assert store.parts["s"].stats.refusals == len(errors) == 101 - len(store)
     assert merge(shard, "s:replica", 300)
@@ -44,11 +47,11 @@ def test_only_growth_is_refused() -> None:
     shard = full_shard(ManualClock())
     for operation in (Set("s:0", VALUE * 2), Increment("s:n"), RateLimit("s:r", 1, 1, 1), PUSH):
         with pytest.raises(NamespaceFull):
-            shard.apply(operation)
+            writing.apply(shard, operation)
     pop = pb.ListPopRequest(key="s:queue", count=1)
     pop.terms.request_id = bytes(range(16))
     for allowed in (Set("s:0", VALUE, 5), collections.decode(pop), Delete("s:1"), Set("other", VALUE)):
-        assert shard.apply(allowed)[1]
+        assert writing.apply(shard, allowed)[1]
 
 
 def test_a_replica_keeps_the_old_entry_once_its_credit_is_used() -> None:
@@ -57,7 +60,7 @@ def test_a_replica_keeps_the_old_entry_once_its_credit_is_used() -> None:
     MemoryLimiter(shard.store).check(lambda: 0)
     assert shard.store.parts[""].limit + shard.store.parts["s"].bytes == pytest.approx(20_000, abs=1)
     assert merge(shard, "s:0", 1_500) == merge(shard, "s:0", 20_000) == 0
-    assert shard.get(Get("s:0")).value == VALUE
+    assert reading.get(shard, Get("s:0")).value == VALUE
 
 
 def test_only_expiry_makes_room() -> None:
@@ -69,7 +72,7 @@ def test_only_expiry_makes_room() -> None:
     assert set(store) == keys
     clock.advance(2_000)
     store.maintain(clock.now_ms())
-    assert shard.apply(Set("s:new", bytes(5_000)))[1]
+    assert writing.apply(shard, Set("s:new", bytes(5_000)))[1]
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import Delete, Get, GetOutcome, Increment, Lease, Set, Touch
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.sampler import MAX_PER_SECOND, WINDOW_MS, Sampler
@@ -32,11 +33,11 @@ def shard(clock: ManualClock) -> Shard:
 
 
 def test_each_hit_saves_the_time_of_a_load(shard: Shard) -> None:
-    shard.apply(Set("user:1", b"v", load_ms=200))
-    shard.apply(Set("user:2", b"v"))
+    writing.apply(shard, Set("user:1", b"v", load_ms=200))
+    writing.apply(shard, Set("user:2", b"v"))
     for _ in range(3):
-        shard.get(Get("user:1"))
-    shard.get_many(["user:1", "user:2", "user:3", "other"], values_only=True)
+        reading.get(shard, Get("user:1"))
+    reading.get_many(shard, ["user:1", "user:2", "user:3", "other"], values_only=True)
     user = shard.traffic()["user"]
     assert (user.hits, user.misses, user.writes, user.saved_ms) == (5, 1, 2, 800)
     assert shard.traffic()[""].misses == 1
@@ -48,10 +49,10 @@ def test_who_loads_in_spite_of_a_hit_saves_nothing(
 ) -> None:
     def read() -> Lease | None:
         if not in_batches:
-            return shard.get(Get("k", lease=True)).lease
-        return shard.get_many(["k"], lease=True).leases.get(0)
+            return reading.get(shard, Get("k", lease=True)).lease
+        return reading.get_many(shard, ["k"], lease=True).leases.get(0)
 
-    shard.apply(Set("k", b"v", ttl_ms=1_000, stale_ms=5_000, load_ms=200))
+    writing.apply(shard, Set("k", b"v", ttl_ms=1_000, stale_ms=5_000, load_ms=200))
     clock.advance(2_000)
     assert read() is not None
     assert read() is None
@@ -60,31 +61,31 @@ def test_who_loads_in_spite_of_a_hit_saves_nothing(
 
 
 def test_writes_and_deletions_are_counted_once_however_they_come(shard: Shard) -> None:
-    shard.apply(Set("a:1", b"1"))
-    shard.apply(Increment("a:2"))
-    shard.apply(Touch("a:1"))
-    shard.set_many([("a:3", b"v", 0, 0)], with_changes=False)
-    shard.apply(Delete("a:1"))
+    writing.apply(shard, Set("a:1", b"1"))
+    writing.apply(shard, Increment("a:2"))
+    writing.apply(shard, Touch("a:1"))
+    writing.set_many(shard, [("a:3", b"v", 0, 0)], with_changes=False)
+    writing.apply(shard, Delete("a:1"))
     for key in ["a:2", "a:3"]:
-        shard.apply(Delete(key))
+        writing.apply(shard, Delete(key))
     counted = shard.traffic()["a"]
     assert (counted.writes, counted.deletes) == (4, 3)
 
 
 def test_copies_from_other_nodes_are_not_counted(shard: Shard, clock: ManualClock) -> None:
-    _, change = shard_of(clock).apply(Set("a:1", b"v"))
+    _, change = writing.apply(shard_of(clock), Set("a:1", b"v"))
     assert change is not None
-    shard.merge(change)
+    merging.merge(shard, change)
     assert "a" not in shard.traffic()
 
 
 def test_the_number_of_namespaces_is_bounded(clock: ManualClock) -> None:
     """Those that have settings are always told by name."""
     shard = shard_of(clock, "known")
-    shard.get(Get(f"{'x' * (MAX_NAME_LENGTH + 1)}:1"))
+    reading.get(shard, Get(f"{'x' * (MAX_NAME_LENGTH + 1)}:1"))
     for number in range(2 * MAX_NAMESPACES):
-        shard.get(Get(f"{number}:1"))
-    shard.get(Get("known:1"))
+        reading.get(shard, Get(f"{number}:1"))
+    reading.get(shard, Get("known:1"))
     counted = shard.traffic()
     assert len(counted) <= MAX_NAMESPACES + 1
     assert counted["known"].misses == 1

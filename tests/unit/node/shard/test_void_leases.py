@@ -23,6 +23,7 @@ from cacheservice.node.operations import (
     Renew,
     Set,
 )
+from cacheservice.node.shard import merging, writing
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 from cacheservice.store import Entry
 from tests.effort import examples
@@ -51,10 +52,10 @@ VOIDING: list[Callable[[Fixture], object]] = [
     lambda at: at.do(Delete("a")),
     lambda at: at.do(Set("a", b"newer")),
     lambda at: at.do(Increment("a")),
-    lambda at: at.shard.apply(Delete("a")),
-    lambda at: at.shard.set_many([("a", b"newer", 0, 0)], with_changes=False),
-    lambda at: at.shard.merge(Change("a", at.shard.next_version(), None)),
-    lambda at: at.shard.merge(Change.of("a", Entry(b"newer", at.shard.next_version(), 0))),
+    lambda at: writing.apply(at.shard, Delete("a")),
+    lambda at: writing.set_many(at.shard, [("a", b"newer", 0, 0)], with_changes=False),
+    lambda at: merging.merge(at.shard, Change("a", at.shard.next_version(), None)),
+    lambda at: merging.merge(at.shard, Change.of("a", Entry(b"newer", at.shard.next_version(), 0))),
     lambda at: at.shard.fence(Fence(FenceKind.TAG, "t", at.shard.next_version())),
     lambda at: at.shard.fence(Fence(FenceKind.PREFIX, "", at.shard.next_version())),
 ]

@@ -22,6 +22,7 @@ from google.rpc import status_pb2
 from cacheservice import v1
 from cacheservice.certificates import Certificates, Tls
 from cacheservice.node import operations as ops
+from cacheservice.node.shard import writing
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import cache_pb2 as pb
@@ -182,9 +183,9 @@ class Callers:
 
     def plant(self, secret: ops.Operation | None) -> int:
         """Makes it the key's entry, or leaves the key without one. Returns the version."""
-        self.shard.apply(ops.Delete(KEY))
+        writing.apply(self.shard, ops.Delete(KEY))
         if secret is not None:
-            self.shard.apply(secret)
+            writing.apply(self.shard, secret)
         return self.shard.version(KEY)
 
     async def view(self, caller: str, probe: Probe, secret: ops.Operation) -> Any:

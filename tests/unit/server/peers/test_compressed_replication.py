@@ -14,6 +14,7 @@ from cacheservice import Client
 from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.node.operations import Change, Get
+from cacheservice.node.shard import reading, writing
 from cacheservice.server.codecs.replication import ReplicaCompressor, ReplicaDecompressor
 from cacheservice.server.peers.requests import RequestBatcher
 from cacheservice.store import CompressedEntry, Dictionary, Entry, pack
@@ -147,7 +148,7 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[peer_pb2.PeerServiceExchan
 
 
 def holds(node: Compressing, entries: dict[str, bytes]) -> bool:
-    return {key: node.shard.get(Get(key)).value for key in entries} == entries
+    return {key: reading.get(node.shard, Get(key)).value for key in entries} == entries
 
 
 async def test_replicas_get_small_values_and_come_to_the_same_dictionary(
@@ -155,8 +156,8 @@ async def test_replicas_get_small_values_and_come_to_the_same_dictionary(
 ) -> None:
     nodes = list(map(Compressing, await two_settled(stack, compression="dictionary")))
     entries = nodes[0].fill()
-    nodes[1].shard.set_many(
-        [("a:0", value(number + 1_000), 0, 0) for number in range(COUNT)], with_changes=False
+    writing.set_many(
+        nodes[1].shard, [("a:0", value(number + 1_000), 0, 0) for number in range(COUNT)], with_changes=False
     )
     assert nodes[0].dictionary_of("a:0").id != nodes[1].dictionary_of("a:0").id
     for node in nodes:

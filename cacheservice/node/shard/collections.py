@@ -1,0 +1,256 @@
+"""Executes reads and writes of sorted sets, hashes, lists and sets on a shard, each atomically."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.errors import (
+    InvalidArgument,
+    WrongKind,
+)
+from cacheservice.node.collections.edit import Edit, Part, Patch
+from cacheservice.node.collections.encoding import (
+    HASH,
+    check_count,
+    check_size,
+    count_in,
+    has_expiring_fields,
+    kind_at,
+    wrong_kind,
+)
+from cacheservice.node.collections.hashes import PackedHash
+from cacheservice.node.collections.stored import (
+    NO_IDS,
+    StoredCollection,
+    expire_with_fields,
+    ids_only_entry,
+    own_expiry,
+    start_of,
+)
+from cacheservice.node.operations import (
+    Change,
+    CollectionOutcome,
+    CollectionRead,
+    CollectionWritten,
+    ReadCollection,
+    WriteCollection,
+)
+from cacheservice.node.shard import expiry, room
+from cacheservice.node.shard.leases import version_in
+from cacheservice.node.shard.shard import Shard, is_present
+from cacheservice.store import (
+    Entry,
+    Packed,
+    is_absent,
+    is_collection,
+    is_provisional,
+    load_ms_of,
+    origin_of,
+    pack,
+    split_value,
+    tags_of,
+    ttl_of,
+    unpack,
+    value_start,
+    version_of,
+)
+
+_NO_ID_PARTS: Final[list[Part]] = [NO_IDS]
+
+
+def read(shard: Shard, operation: ReadCollection, now: int) -> CollectionRead:
+    """Executes a read of one or more collections. Raises WrongKind if a key holds another data type."""
+    store = shard.store
+    stored = [_open(shard, store.get(operation.key, now), now)]
+    if operation.others:
+        stored += [_open(shard, store.get(key, now), now) for key in operation.others]
+    response, size = operation.read(stored)
+    result = CollectionRead(response, size, any(one.version for one in stored))
+    if operation.for_copy and result.found:
+        result.copy_ttl_ms = next_expiry_ms(stored[0])
+    return result
+
+
+def write(shard: Shard, operation: WriteCollection, now: int) -> tuple[CollectionWritten, Change | None]:
+    """Executes a write to a collection; returns its result, and the change to replicate, if any.
+
+    Raises InvalidArgument, WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed nothing.
+    """
+    if operation.renews and not operation.ttl_ms and not _expires(shard, operation.key, 0, now):
+        bound = "above 0 to renew a time to live, unless the namespace has a default"
+        raise InvalidArgument.of("terms.ttl_seconds", bound, "0")
+    packed = shard.store.peek(operation.key, now)
+    stored = _open(shard, packed, now)
+    skipped = _rejection(shard, operation, stored)
+    if skipped is CollectionOutcome.CONFLICT and not stored.version:
+        written = _unchanged_result(operation.skipped_response(stored), skipped, stored)
+        if packed is not None and is_absent(packed):
+            # The negative entry says that the origin has no elements, which may no longer be true.
+            return written, _remove(shard, operation.key)
+        return written, _write_to_missing(shard, operation, stored, now)
+    if skipped is not None:
+        return _unchanged_result(operation.skipped_response(stored), skipped, stored), None
+    if operation.lease_token:
+        stored = _open(shard, None, now)
+    edit, response = operation.write(stored)
+    if edit is None and stored.version and (operation.idempotency_key or _sets_ttl(operation, stored, now)):
+        edit = Edit(stored.packed, [(stored.start, len(stored.packed))])
+    if edit is None:
+        change = None if stored.version else _write_to_missing(shard, operation, stored, now)
+        done = _unchanged_result(response, CollectionOutcome.DONE, stored)
+        return done, change
+    check_size(edit.size, shard.max_collection_bytes)
+    ids = stored.ids_with(operation.idempotency_key)
+    if edit.parts or ids:
+        change, size = _put(shard, operation, stored, (ids or _NO_ID_PARTS) + edit.parts, now)
+        return CollectionWritten(
+            response, CollectionOutcome.DONE, change.version if size else 0, size
+        ), change
+    return CollectionWritten(response, CollectionOutcome.DONE, 0, 0), _remove(shard, operation.key)
+
+
+def wrong_kind_error(shard: Shard, packed: Packed) -> WrongKind | None:
+    """Returns the error for using this collection as a plain value; None if it is empty."""
+    now = shard.clock.now_ms()
+    stored = _open(shard, packed, now)
+    if not stored.version:
+        return None
+    error = wrong_kind(kind_at(packed, stored.start), "value")
+    error.metadata["version"] = str(stored.version)
+    error.metadata["age_ms"] = str(max(0, now - unpack(split_value(packed)[0]).created))
+    return error
+
+
+def _rejection(
+    shard: Shard, operation: WriteCollection, stored: StoredCollection
+) -> CollectionOutcome | None:
+    """Returns why the write is skipped (a duplicate, a failed condition or a void lease), or None."""
+    if stored.is_duplicate(operation.idempotency_key):
+        return CollectionOutcome.ALREADY_DONE
+    version_differs = operation.if_version is not None and operation.if_version != stored.version
+    if version_differs or (operation.if_present and not stored.version):
+        return CollectionOutcome.CONFLICT
+    token = operation.lease_token
+    if token and shard.check_lease(operation.key, token, operation.tags):
+        shard.leases.refuse(operation.key, token)
+        return CollectionOutcome.LEASE_VOID
+    return None
+
+
+def _write_to_missing(
+    shard: Shard, operation: WriteCollection, stored: StoredCollection, now: int
+) -> Change | None:
+    """Handles a write that changed nothing because there is no collection.
+
+    A load in progress may have read the origin before the write, so the key gets a version above that of
+    the lease. So may a later load from a lagging origin. Watchers are always notified: near caches may
+    still hold an evicted collection.
+    """
+    outdates_loads = shard.leases.is_held(operation.key) or shard.settling.covers(operation.key)
+    if outdates_loads and not operation.lease_token:
+        ids = stored.ids_with(b"")
+        return _put(shard, operation, stored, ids, now)[0] if ids else _remove(shard, operation.key)
+    if shard.changes.listeners:
+        shard.changes.key_changed(operation.key, shard.next_version())
+    return None
+
+
+def _remove(shard: Shard, key: str) -> Change:
+    version = shard.next_version()
+    shard.remove(key, version)
+    return Change(key, version, None)
+
+
+def _put(
+    shard: Shard, operation: WriteCollection, stored: StoredCollection, parts: list[Part], now: int
+) -> tuple[Change, int]:
+    """Stores the new value. Returns the change for the replicas, and the number of rows."""
+    key = operation.key
+    edit = Edit(stored.packed, parts)
+    version = version_in(operation.lease_token) or shard.next_version()
+    entry = _entry(shard, operation, stored, version, now)
+    head = pack(entry)
+    packed = Packed(edit.value(head))
+    start = start_of(packed, len(head))
+    size = count_in(packed, start)
+    check_count(size)
+    if has_expiring_fields(packed, start) and not has_expiring_fields(stored.packed, stored.start):
+        shard.namespaces.check_expiring_fields(key)
+    content_bytes = len(packed) - start
+    if expire_with_fields(entry, packed, start, now, stored.now):
+        head = pack(entry)
+        packed = Packed(edit.value(head))
+    if not size:
+        head = pack(ids_only_entry(version, now))
+        packed = Packed(edit.value(head))
+    if content_bytes > len(stored.packed) - stored.start or not stored.entry_version:
+        # Request ids alone may use the headroom, so that a full queue can be drained.
+        room.check_write(shard, key, packed)
+    shard.put(key, version, packed)
+    change = Change(key, version, packed)
+    if stored.entry_version and shard.makes_deltas:
+        patch = Patch.of(stored.entry_version, parts, stored.value_start)
+        if patch.size < (len(packed) - len(head)) // 2:
+            change.delta = Change(key, version, head, patch)
+    return change, size
+
+
+def _entry(
+    shard: Shard, operation: WriteCollection, stored: StoredCollection, version: int, now: int
+) -> Entry:
+    """Returns the new entry without its value."""
+    if stored.version and not _sets_ttl(operation, stored, now):
+        expires = _own_expiry(stored, now)
+    else:
+        expires = _expires(shard, operation.key, operation.ttl_ms, now)
+    tags = tags_of(stored.packed) if stored.version else operation.tags
+    entry = Entry(b"", version, now, expires, tags=tags, collection=True)
+    if not stored.version:
+        expiry.limit_to_window(shard, operation.key, entry, operation.lease_token)
+        return entry
+    shard.origins.inherit(operation.key, entry, origin_of(stored.packed), now)
+    if is_provisional(stored.packed):
+        entry.make_provisional(_own_expiry(stored, now))
+    return entry
+
+
+def _unchanged_result(
+    response: object, outcome: CollectionOutcome, stored: StoredCollection
+) -> CollectionWritten:
+    """Builds the result of a write that left the collection unchanged."""
+    return CollectionWritten(
+        response, outcome, stored.version, count_in(stored.packed, stored.start) if stored.version else 0
+    )
+
+
+def _open(shard: Shard, packed: bytes | None, now: int) -> StoredCollection:
+    wall_ms = shard.clock.wall_ms()
+    if packed is None or not (is_collection(packed) or is_present(packed, now)):
+        return StoredCollection(b"", 0, 0, wall_ms, shard.random)
+    if not is_collection(packed):
+        raise wrong_kind("value", "collection")
+    return StoredCollection(
+        packed, value_start(packed), version_of(packed), wall_ms, shard.random, ttl_of(packed, now)
+    )
+
+
+def _expires(shard: Shard, key: str, ttl_ms: int, now: int) -> int:
+    return expiry.expiry_times(shard, key, ttl_ms, 0, now)[0]
+
+
+def _own_expiry(stored: StoredCollection, now: int) -> int:
+    return own_expiry(now + stored.ttl_ms if stored.ttl_ms else 0, load_ms_of(stored.packed))
+
+
+def _sets_ttl(operation: WriteCollection, stored: StoredCollection, now: int) -> bool:
+    """Whether the write's time to live applies to an existing collection: if it renews, or there is none."""
+    return operation.renews or (operation.ttl_ms > 0 and not _own_expiry(stored, now))
+
+
+def next_expiry_ms(stored: StoredCollection) -> int:
+    """Returns the time until the collection expires, or one of its fields; 0 for never."""
+    ttl_ms = stored.ttl_ms
+    if stored.packed[stored.start] != HASH:
+        return ttl_ms
+    field_ms = PackedHash(stored.packed, stored.start, now=stored.now).shortest_ttl_ms()
+    return min(ttl_ms, field_ms) if ttl_ms and field_ms else ttl_ms or field_ms

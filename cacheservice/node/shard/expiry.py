@@ -1,0 +1,68 @@
+"""Gives a new entry its times, by the policy of its namespace."""
+
+from __future__ import annotations
+
+from cacheservice.errors import (
+    InvalidArgument,
+)
+from cacheservice.limits import MAX_TTL_SECONDS
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import (
+    Entry,
+)
+
+
+def new_entry(
+    shard: Shard,
+    key: str,
+    value: bytes,
+    version: int,
+    now: int,
+    ttl_ms: int,
+    stale_ms: int,
+    load_ms: int = 0,
+    tags: tuple[str, ...] = (),
+    stale_if_error_ms: int = 0,
+    absent: bool = False,
+) -> Entry:
+    """Returns the entry for a value that is written now; the arguments are those of Set."""
+    expires, stale_ms, stale_if_error_ms = expiry_times(shard, key, ttl_ms, stale_ms, now, stale_if_error_ms)
+    if absent:
+        stale_ms = stale_if_error_ms = 0
+    if not load_ms and shard.leases.may_exist:
+        load_ms = implicit_load_ms(shard, key)
+    return Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
+
+
+def expiry_times(
+    shard: Shard, key: str, ttl_ms: int, stale_ms: int, now: int, stale_if_error_ms: int = 0
+) -> tuple[int, int, int]:
+    """Applies the namespace's policy to a write; returns (expiry time, stale_ms, stale_if_error_ms)."""
+    if not shard.has_no_expiry_policy:
+        policy = shard.namespaces.of(key)
+        ttl_ms = policy.ttl_ms(ttl_ms, shard.random.random())
+        stale_ms = stale_ms or policy.stale_ms
+        stale_if_error_ms = stale_if_error_ms or policy.stale_if_error_ms
+    return now + ttl_ms if ttl_ms else 0, stale_ms, stale_if_error_ms
+
+
+def limit_to_window(shard: Shard, key: str, entry: Entry, token: bytes = b"") -> None:
+    """Applies `Settling.limit` to a client's new entry. Even without a lease it may have been loaded."""
+    began = entry.created
+    if token or shard.namespaces.of(key).load_wait_ms:
+        began = shard.leases.began(key, token, began)
+    shard.settling.limit(key, entry, began)
+
+
+def implicit_load_ms(shard: Shard, key: str) -> int:
+    """Returns the time since the key's lease was granted, in a namespace with `load_wait_ms`; else 0."""
+    policy = shard.namespaces.of(key)
+    return shard.leases.age_ms(key, policy.lease_ms) if policy.load_wait_ms else 0
+
+
+def check_exact_ttl(shard: Shard, key: str, ttl_ms: int, field: str, relation: str) -> None:
+    """Raises InvalidArgument unless the namespace allows a time to live that must not be shortened."""
+    max_ttl_ms = shard.namespaces.of(key).max_ttl_ms or int(MAX_TTL_SECONDS * 1_000)
+    if not 0 < ttl_ms <= max_ttl_ms:
+        bound = f"{relation} at most the maximum time to live, {max_ttl_ms / 1_000:.15g} s"
+        raise InvalidArgument.of(field, bound, f"{ttl_ms / 1_000:.15g} s")

@@ -1,0 +1,257 @@
+"""Converts a shard's entries to changes for other nodes, and merges theirs by version."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cacheservice.errors import (
+    CacheServiceError,
+    NamespaceFull,
+    ResourceExhausted,
+)
+from cacheservice.node.collections.edit import Patch
+from cacheservice.node.operations import (
+    ABSENCE,
+    CHECK,
+    Change,
+    Operation,
+    Write,
+)
+from cacheservice.node.shard.journal import NOT_DURABLE
+from cacheservice.node.shard.leases import version_in
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import (
+    Packed,
+    dead_before,
+    is_collection,
+    value_of,
+    value_start,
+    version_of,
+    versions_of,
+)
+
+
+def merge(shard: Shard, change: Change, *, cold: bool = False) -> int:
+    """Applies a change made on another node, unless this one has a newer version.
+
+    Returns the version held afterwards: that of the change, a higher one, or 0 if the entry does not fit
+    or, unless it is strict, was invalidated. The order in which changes arrive is irrelevant: the higher
+    version wins; if equal, a removal wins, then the larger value. With `cold`, an entry whose key is new
+    here is the next to be evicted. If a strict entry does not fit, the previous one stays.
+    """
+    return merge_many(shard, (change,), cold=cold)[0]
+
+
+def merge_many(shard: Shard, changes: Sequence[Change], *, cold: bool = False) -> list[int]:
+    """Applies the changes in order; see `merge`."""
+    now, has_fences = shard.clock.now_ms(), len(shard.fences) > 0 or len(shard.fences.ramps) > 0
+    observed = -1
+    versions: list[int] = []
+    for change in changes:
+        if change.version > observed and shard.version_clock.observe(change.version):
+            observed = change.version
+        if change.lease is not None or shard.leases.may_exist:
+            _merge_lease(shard, change)
+        held = _merge(shard, change, now, has_fences, cold) if change.version <= observed else 0
+        if change.completions or change.key in shard.completions.histories:
+            _merge_completions(shard, change, held, now)
+        versions.append(held)
+    return versions
+
+
+def accept_handoff(shard: Shard, change: Change, *, if_room: bool, cold: bool = False) -> int:
+    """Merges a change from a handoff, like `merge`. With `if_room`, returns 0 instead of evicting."""
+    packed = change.packed if if_room and shard.part(change.key).evicts else None
+    if packed is not None and not shard.store.has_room(change.key, len(packed)):
+        shard.outdate_on_disk(change.key)
+        return 0
+    return merge(shard, change, cold=cold)
+
+
+def reject(shard: Shard, key: str, version: int) -> int:
+    """Handles a replicated change that violates this node's limits; returns the version to respond with.
+
+    A volatile key loses its earlier entry. Other keys keep theirs, and the response fails the write.
+    """
+    guarantee = shard.namespaces.of(key).guarantee
+    if shard.version(key) < version and guarantee is Guarantee.VOLATILE:
+        if shard.holds(key):
+            shard.discard(key)
+        shard.tombstones.written(key, version)
+        shard.outdate_on_disk(key)
+        shard.completions.lose(key, version, shard.clock.now_ms())
+    return NOT_DURABLE if guarantee is Guarantee.DURABLE else 0
+
+
+def _merge_lease(shard: Shard, change: Change) -> None:
+    """Keeps a key's lease in step with the primary's, even if the change cannot be stored."""
+    if change.lease is None:
+        shard.leases.follow(change.key, None, change.version)
+    elif shard.version_clock.observe(change.lease.version):
+        shard.leases.follow(change.key, change.lease, shard.version(change.key))
+
+
+def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> None:
+    """Applies the completion records of a replicated change. `held` is the key's version afterwards."""
+    if held > change.version:
+        shard.completions.backfill(change.key, change.completions, now)
+    elif held == change.version:
+        shard.completions.follow(change.key, change.completions, now)
+        if not change.kind:
+            shard.completions.stored(change.key, held)
+    elif change.patch is None and change.kind != CHECK:  # Otherwise the whole entry will follow.
+        shard.completions.follow(change.key, change.completions, now)  # For the ids of retries.
+        shard.completions.lose(change.key, change.version, now)
+
+
+def _merge(shard: Shard, change: Change, now: int, has_fences: bool, cold: bool) -> int:
+    key, version, packed = change.key, change.version, change.packed
+    current = shard.store.peek(key, now)
+    if change.kind:
+        stored = 0 if current is None else version_of(current)
+        if change.kind == CHECK:
+            return stored
+        if 0 < stored < version:
+            shard.remove(key, stored)
+        elif shard.journal is not None and not shard.knows(key):
+            shard.journal.missed(key)
+        if not stored:  # A background restore must not add an entry that the primary has replaced.
+            shard.tombstones.written(key, version)
+            shard.outdate_on_disk(key)
+        return version
+    if packed is None and shard.settling.is_on and shard.tombstones.version(key) < version:
+        shard.settling.changed(key)  # Even if a later write has overtaken the deletion.
+    if has_fences and (shard.fences.covers(key, packed) if packed else shard.fences.above(key) >= version):
+        if current is not None and version_of(current) < version:
+            # The entry here was overwritten before the newer one was invalidated.
+            shard.remove(key, version)
+        shard.tombstones.written(key, version)
+        shard.outdate_on_disk(key)
+        # The fence stands in for a tombstone. For a strict key, 0 would fail the request as "no room".
+        return version if packed is None or shard.namespaces.of(key).is_strict else 0
+    tombstones = shard.tombstones
+    removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.is_retaining else 0
+    if removed_at >= version:
+        return removed_at
+    if current is not None and not _supersedes(shard, version, packed, current):
+        return version_of(current)
+    if packed is None:
+        shard.remove(key, version)
+        return version
+    if current is None and (written := shard.completions.written(key)) > version:
+        return written
+    if change.patch is not None:
+        packed = None if current is None else _patched(change.patch, packed, current)
+        if packed is None:
+            # The patch's base is missing. The old version makes the sender send the whole entry.
+            return 0 if current is None else version_of(current)
+    try:
+        shard.put(key, version, packed, cold, change.compressed)
+    except NamespaceFull:
+        return 0
+    except ResourceExhausted:
+        # The older entry must not be served once the newer one is acknowledged elsewhere.
+        tombstones.written(key, version)
+        if shard.journal is not None:
+            shard.journal.wrote(key, packed)
+        shard.part(key).evict(key)
+        shard._record_intent(key)
+        shard.changes.key_changed(key, version)
+        return 0
+    return version
+
+
+def _supersedes(shard: Shard, version: int, packed: Packed | None, current: bytes) -> bool:
+    """Whether a change supersedes the `current` entry: by version, then deletion first, then by value."""
+    stored = version_of(current)
+    if version != stored:
+        return version > stored
+    return packed is None or value_of(packed) > value_of(shard.compression.decompress(current))
+
+
+def changes_in(shard: Shard, found: Sequence[tuple[str, bytes]]) -> list[Change]:
+    """Converts stored (key, entry) pairs to changes for replication, skipping expired entries."""
+    dead = dead_before(shard.clock.now_ms() + 1)
+    stored = [packed for _, packed in found]
+    versions = versions_of(stored)
+    entries = shard.compression.attach_dictionaries(stored)
+    changes = [
+        Change(item[0], versions[index], entries[index])
+        for index, item in enumerate(found)
+        if item[1] >= dead
+    ]
+    return with_completions(shard, changes)
+
+
+def removals(shard: Shard) -> list[Change]:
+    """Returns all tombstones as changes for replication."""
+    versions = [(key, shard.tombstones.version(key)) for key in shard.tombstones.keys()]  # noqa: SIM118
+    return [Change(key, version, None) for key, version in versions if version]
+
+
+def state_of(shard: Shard, key: str) -> Change:
+    """Returns the change that makes a replica equal to this node: entry or absence, and lease."""
+    lease = shard.leases.state_of(key, shard.version_clock.next()) if shard.leases.may_exist else None
+    change = shard.change(key)
+    if change is None or not (change.size or shard.tombstones.has(key)):
+        # A loaded value gets the version of its token, and must win even if it overtakes this change.
+        version = version_in(lease.tokens[-1]) - 1 if lease and lease.tokens else shard.version_clock.next()
+        change = Change(key, version, None, kind=ABSENCE)
+        if shard.journal is not None and shard.journal.failure:
+            shard.journal.record_time()  # The absence may be a part of a transaction that the disk lacks.
+        elif shard.journal is not None:
+            shard.journal.missed(key)
+    change.lease = lease
+    return with_completions(shard, [change])[0]
+
+
+def full_state_of(shard: Shard, key: str) -> Change:
+    """Returns a key's entry or absence, lease and completion records, for a node that missed writes."""
+    change = state_of(shard, key)
+    change.completions = shard.completions.copy(key, shard.clock.now_ms())
+    return change
+
+
+def confirmation(shard: Shard, key: str) -> Change:
+    """Returns a change that has replicas confirm the key's state; the value follows if they lack it."""
+    change = state_of(shard, key)
+    if shard.makes_deltas and change.size:
+        change.delta = Change(
+            key, change.version, None, kind=CHECK, completions=change.completions, lease=change.lease
+        )
+    return change
+
+
+def confirm_error(shard: Shard, operation: Operation, key: str, error: CacheServiceError) -> Change:
+    """Returns the `confirmation` for a failed operation. Other attempts of a retry will fail alike."""
+    change = confirmation(shard, key)
+    if isinstance(operation, Write) and operation.request_id and operation.first_sent_at is not None:
+        now = shard.clock.now_ms()
+        change.attach(shard.completions.add_error(operation, key, error, shard.version_clock.next(), now))
+    return change
+
+
+def holds_value_of(shard: Shard, change: Change) -> bool:
+    """Whether the key's entry here has the same value as the change. False if either has no entry."""
+    ours, theirs = shard.store.peek(change.key, shard.clock.now_ms()), change.packed
+    if ours is None or theirs is None:
+        return False
+    return value_of(shard.compression.decompress(ours)) == value_of(theirs)
+
+
+def with_completions(shard: Shard, changes: list[Change]) -> list[Change]:
+    """Adds to each change a reference to its key's latest completion record, so replicas notice gaps."""
+    if histories := shard.completions.histories:
+        for change in changes:
+            if change.key in histories:
+                change.attach(shard.completions.unchanged(change.key, shard.clock.now_ms()))
+    return changes
+
+
+def _patched(patch: Patch, head: bytes, current: bytes) -> Packed | None:
+    """Applies a patch to the `current` entry, under the new header `head`; None if its base differs."""
+    if version_of(current) != patch.base or not is_collection(current):
+        return None
+    patched = patch.applied(head, memoryview(current)[value_start(current) :])
+    return None if patched is None else Packed(patched)

@@ -1,0 +1,262 @@
+"""Reads entries on a shard, and grants the leases to load the missing ones."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, cast
+
+from cacheservice.node.operations import (
+    SHORT_FIRST,
+    TO_LOAD,
+    CollectionRead,
+    Get,
+    GetOutcome,
+    GetResult,
+    Lease,
+    LoadFailure,
+    Operation,
+    ReadCollection,
+    Release,
+    ReleaseResult,
+    Value,
+)
+from cacheservice.node.shard import collections
+from cacheservice.node.shard.columns import Reads
+from cacheservice.node.shard.leases import EARLIEST_LOADS
+from cacheservice.node.shard.response_size import ROW_BYTES, is_pop, overflowing_positions
+from cacheservice.node.shard.shard import Shard, outcome_of
+from cacheservice.node.shard.stats.hot_keys import HOT_MS
+from cacheservice.store import (
+    VIEWED_BYTES,
+    Entry,
+    Packed,
+    is_collection,
+    is_fresh_for_loads,
+    is_plain,
+    load_ms_of,
+    pack,
+    plain_values,
+    split_value,
+    stored_values,
+    ttl_of,
+    unpack,
+    value_of,
+    value_size,
+    versions_of,
+)
+
+_OMITTED = pack(Entry(b"", 0, 0))
+_HIT: Final = int(GetOutcome.HIT)
+
+
+def get(shard: Shard, operation: Get) -> GetResult:
+    now = shard.clock.now_ms()
+    packed = shard.store.get(operation.key, now)
+    if packed is not None and is_plain(packed):
+        result = _result(shard, GetOutcome.HIT, packed, now, operation.known_version)
+    else:
+        if packed is not None and is_collection(packed):
+            if error := collections.wrong_kind_error(shard, packed):
+                raise error
+            packed = None
+        outcome, packed, granted = _classify(shard, operation.key, packed, now, wanted=operation.lease)
+        original = None if packed is None else shard.compression.decompress(packed)
+        result = _result(shard, outcome, original, now, operation.known_version)
+        if packed is not None and original is not packed:
+            result.held_bytes = value_size(packed)
+        if isinstance(granted, LoadFailure):
+            result.load_failure = granted
+        else:
+            result.lease = granted
+    if shard.recent_traffic.sampled(1, now):
+        saved_ms = 0 if packed is None or result.lease is not None else load_ms_of(packed)
+        shard.recent_traffic.record((operation.key,), (result.outcome,), (saved_ms,), now)
+    if shard.hot.keys and packed is not None and shard.hot.among((operation.key,), now):
+        result.hot_ms = HOT_MS
+    return result
+
+
+def get_many(
+    shard: Shard,
+    keys: list[str],
+    *,
+    values_only: bool = False,
+    lease: int = 0,
+    keep_compressed: bool = False,
+) -> Reads:
+    """Reads the keys like `get` and returns columns, with as many values as fit into one response.
+
+    With `keep_compressed`, values are returned as stored, but still count with their uncompressed size.
+    """
+    now = shard.clock.now_ms()
+    stored = shard.store.get_many(keys, now)
+    size = (ROW_BYTES + shard.compression.max_bytes_saved) * len(stored)
+    for entry in stored:
+        if entry is not None:
+            size += len(entry)
+    omitted = _omit_overflow(shard, stored) if size > shard.max_response_bytes else []
+    if keep_compressed:
+        found, plain = cast("list[Packed | None]", stored), stored_values(stored)
+    else:
+        found = shard.compression.decompress_all(stored)
+        plain = plain_values(found)
+    others = [row for row, value in enumerate(plain) if value is None] if not all(plain) else ()
+    reads = Reads([_HIT] * len(found), cast("list[bytes]", plain))
+    refresh_horizon = EARLIEST_LOADS * shard.max_early_refresh
+    for row in others:
+        packed = found[row]
+        reads.values[row] = value_of(packed)
+        if packed and is_fresh_for_loads(packed, now, refresh_horizon if lease else 0):
+            continue
+        if packed and is_collection(packed):
+            reads.values[row] = b""
+            if error := collections.wrong_kind_error(shard, packed):
+                reads.outcomes[row], reads.errors[row], found[row] = 0, error, None
+                continue
+            packed = None
+        reads.outcomes[row], usable, granted = _classify(shard, keys[row], packed, now, wanted=lease)
+        if usable is None:
+            reads.values[row], found[row] = b"", None
+        if isinstance(granted, LoadFailure):
+            reads.load_failures[row] = granted
+        elif granted:
+            reads.leases[row] = granted
+    if rows := shard.recent_traffic.sampled(len(keys), now):
+        # A caller that gets a lease loads the value anyway, so its hit saves no time.
+        saved_ms = [
+            0 if (packed := found[row]) is None or row in reads.leases else load_ms_of(packed) for row in rows
+        ]
+        outcomes = [reads.outcomes[row] for row in rows]
+        shard.recent_traffic.record([keys[row] for row in rows], outcomes, saved_ms, now)
+    if not values_only:
+        reads.versions = versions_of(found)
+        reads.ttl_ms = [0 if packed is None else ttl_of(packed, now) for packed in found]
+    if shard.hot.keys and (hot := shard.hot.among(keys, now)):
+        # Missing keys are not reported as hot: replicas would have to ask the primary for each read.
+        reads.hot = tuple(row for row, key in enumerate(keys) if key in hot and found[row] is not None)
+        reads.hot_ms = HOT_MS if reads.hot else 0
+    if keep_compressed:
+        reads.compressed = shard.compression.dictionaries_of(found)
+    if omitted:
+        reads.leave_out(omitted)
+    return reads
+
+
+def read_fresh(shard: Shard, key: str, now: int) -> bytes | None:
+    """Returns the key's entry as stored, unless it is stale or negative. Counts as a read."""
+    packed = shard.store.get(key, now)
+    if packed is not None and outcome_of(packed, now) is not GetOutcome.HIT:
+        shard.store.recount_as_miss(key)
+        packed = None
+    if shard.recent_traffic.sampled(1, now):
+        saved_ms = 0 if packed is None or is_collection(packed) else load_ms_of(packed)
+        shard.recent_traffic.record(
+            (key,), (GetOutcome.HIT if packed else GetOutcome.MISS,), (saved_ms,), now
+        )
+    return packed
+
+
+def sizes(shard: Shard, operations: Sequence[Operation]) -> list[int]:
+    """Returns approximately how many bytes each of the operations would read, at most."""
+    now = shard.clock.now_ms()
+    found = [
+        shard.store.peek(each.key, now) if isinstance(each, (Get, Release)) or is_pop(each) else None
+        for each in operations
+    ]
+    return shard.compression.sizes(found)
+
+
+def read_collection(shard: Shard, operation: ReadCollection, now: int) -> CollectionRead:
+    if operation.others:
+        shard.namespaces.check_same_guarantee(operation.key, operation.others)
+    result = collections.read(shard, operation, now)
+    if shard.recent_traffic.sampled(1, now):
+        outcome = GetOutcome.HIT if result.found else GetOutcome.MISS
+        shard.recent_traffic.record((operation.key,), (outcome,), (0,), now)
+    return result
+
+
+def release(shard: Shard, operation: Release) -> ReleaseResult:
+    key = operation.key
+    now = shard.clock.now_ms()
+    retry_ms = shard.namespaces.of(key).retry_ms
+    released = shard.leases.release(key, operation.lease_token, operation.error, retry_ms)
+    packed = shard.store.peek(key, now)
+    if packed is not None and is_collection(packed):
+        packed = None
+    outcome = outcome_of(packed, now)
+    if packed is not None and outcome is GetOutcome.MISS and operation.error:
+        outcome = GetOutcome.STALE
+    if packed is None or outcome is GetOutcome.MISS:
+        return ReleaseResult(released)
+    return ReleaseResult(released, _result(shard, outcome, shard.compression.decompress(packed), now))
+
+
+def _omit_overflow(shard: Shard, found: list[bytes | None]) -> list[int]:
+    """Replaces entries that do not fit into one response by an empty one, before they are copied; returns
+    their positions."""
+    omitted = overflowing_positions(shard.compression.sizes(found), shard.max_response_bytes)
+    for row in omitted:
+        found[row] = _OMITTED
+    return omitted
+
+
+def _classify(
+    shard: Shard, key: str, packed: bytes | None, now: int, *, wanted: int
+) -> tuple[GetOutcome, bytes | None, Lease | LoadFailure | None]:
+    """Classifies a read of `packed`, and grants a lease if one is `wanted` (see Get.lease) and due.
+
+    Returns the outcome, the entry if it may be served, and the lease or the failure that prevents
+    loading.
+    """
+    outcome = outcome_of(packed, now)
+    lease = _lease(shard, key, packed, outcome, now, wanted) if wanted else None
+    if packed is not None and outcome is GetOutcome.MISS:
+        if isinstance(lease, LoadFailure):
+            return GetOutcome.STALE, packed, lease
+        shard.store.recount_as_miss(key)
+        packed = None
+    return outcome, packed, lease
+
+
+def _lease(
+    shard: Shard, key: str, packed: bytes | None, outcome: GetOutcome, now: int, wanted: int
+) -> Lease | LoadFailure | None:
+    """Returns the lease, if the value should be loaded and no other caller has it; or the failure that
+    prevents loading."""
+    policy = shard.namespaces.of(key)
+    is_early = packed is not None and outcome in (GetOutcome.HIT, GetOutcome.ABSENT)
+    if packed is not None and is_early:
+        load_ms, ttl_ms = load_ms_of(packed), ttl_of(packed, now)
+        if not (load_ms and ttl_ms and shard.leases.is_due_early(ttl_ms, load_ms, policy.early_refresh)):
+            return None
+    is_unsettled = shard.settling.window_end(key, (), now) is not None
+    if is_early and is_unsettled:
+        return None  # The new entry would not outlive the window.
+    limit = shard.load_limits.of(key) if wanted & TO_LOAD else None
+    lease = shard.leases.take(key, shard.version_clock.next, policy.lease_ms, limit, wanted & SHORT_FIRST > 0)
+    if is_unsettled and isinstance(lease, Lease):
+        return Lease(lease.token, lease.lease_ms, recently_changed=True)
+    if is_early:
+        shard.leases.stats.early += isinstance(lease, Lease)
+        return lease if isinstance(lease, Lease) else None
+    return lease
+
+
+def _result(
+    shard: Shard, outcome: GetOutcome, packed: Packed | None, now: int, known_version: int = 0
+) -> GetResult:
+    if packed is None:
+        return GetResult(outcome, served_by=shard.node_id)
+    value: Value = b""
+    if len(packed) >= VIEWED_BYTES:
+        packed, value = split_value(packed)
+    entry = unpack(packed)
+    return GetResult(
+        outcome,
+        b"" if entry.version == known_version else value or entry.value,
+        entry.version,
+        entry.expires - now if entry.expires > now else 0,
+        now - entry.created,
+        shard.node_id,
+    )

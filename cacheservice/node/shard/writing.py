@@ -1,0 +1,328 @@
+"""Executes operations on a shard as the primary of their keys: conditions, versions and retries."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from cacheservice.errors import (
+    ResourceExhausted,
+)
+from cacheservice.node.collections.encoding import (
+    has_expiring_fields,
+)
+from cacheservice.node.collections.stored import (
+    NO_IDS,
+    expire_with_fields,
+    start_of,
+)
+from cacheservice.node.counters import added, format_integer
+from cacheservice.node.operations import (
+    Change,
+    Delete,
+    DeleteOutcome,
+    DeleteResult,
+    Get,
+    Increment,
+    IncrementResult,
+    KeyWrite,
+    NotStored,
+    Operation,
+    RateLimit,
+    RateLimitResult,
+    ReadCollection,
+    Release,
+    Renew,
+    RenewResult,
+    Set,
+    SetResult,
+    Success,
+    Touch,
+    TouchResult,
+    Transaction,
+    Value,
+    Write,
+    WriteCollection,
+    is_idempotent,
+    is_write,
+)
+from cacheservice.node.rate_limits import Bucket, refill_ms, take_tokens
+from cacheservice.node.shard import collections, expiry, merging, reading, room
+from cacheservice.node.shard.columns import Errors, Row
+from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
+from cacheservice.node.shard.leases import version_in
+from cacheservice.node.shard.shard import Shard, is_present
+from cacheservice.node.shard.stats.traffic import WRITE
+from cacheservice.store import (
+    Entry,
+    Packed,
+    is_collection,
+    origin_of,
+    pack,
+    unpack,
+    value_start,
+    version_of,
+)
+
+_CUT_BYTES: Final = 256
+"""Longer than the value of any counter or rate limit."""
+
+
+def apply(shard: Shard, operation: Operation) -> tuple[Success, Change | None]:
+    """Executes the operation as the key's primary; returns its result, and any change to replicate.
+
+    Raises InvalidArgument, ResourceExhausted or FailedPrecondition, and then has changed nothing.
+
+    A retry gets the result of its earlier attempt, or raises OutcomeUnknown if that may be lost.
+    """
+    assert not isinstance(operation, Transaction)  # See transactions.py.
+    if isinstance(operation, Write) and operation.request_id:
+        return _apply_once(shard, operation)
+    result, change = _execute(shard, operation, shard.clock.now_ms())
+    if change is not None and shard.completions.histories:
+        merging.with_completions(shard, [change])
+    return result, change
+
+
+def set_many(
+    shard: Shard, rows: Sequence[Row], *, with_changes: bool
+) -> tuple[list[int], Errors, list[Change]]:
+    """Writes the rows in order.
+
+    Returns the versions, 0 where there is an error; the errors by row; and, with `with_changes`, the
+    changes for the replicas.
+    """
+    now = shard.clock.now_ms()
+    versions = list(shard.version_clock.next_many(len(rows)))
+    errors: Errors = {}
+    changes: list[Change] = []
+    shard.recent_traffic.changed([row[0] for row in rows], WRITE, now)
+    for row, (key, value, ttl_ms, stale_ms) in enumerate(rows):
+        version = versions[row]
+        entry = expiry.new_entry(shard, key, value, version, now, ttl_ms, stale_ms)
+        if shard.settling.is_on:
+            expiry.limit_to_window(shard, key, entry)
+        packed = pack(entry)
+        try:
+            room.check_write(shard, key, packed)
+            stored = shard.put(key, version, packed, False)
+        except ResourceExhausted as error:
+            errors[row] = error.without_traceback()
+            versions[row] = 0
+            continue
+        if with_changes:
+            changes.append(Change(key, version, stored))
+    return versions, errors, merging.with_completions(shard, changes)
+
+
+def is_repeatable(shard: Shard, operation: Operation) -> bool:
+    """Whether the operation may be executed twice. In a strict namespace, no write may."""
+    return is_idempotent(operation) and not (
+        shard.has_strict and is_write(operation) and shard.namespaces.of(operation.key).is_strict
+    )
+
+
+def _apply_once(shard: Shard, operation: KeyWrite) -> tuple[Success, Change | None]:
+    key, completions, now = operation.key, shard.completions, shard.clock.now_ms()
+    first_sent_at, may_repeat = operation.first_sent_at, is_repeatable(shard, operation)
+    recorded = completions.recall(operation, key, may_repeat, now)
+    if recorded is not None:
+        return unpack_result(operation, recorded), merging.confirmation(shard, key)
+    result, change = _execute_write(shard, operation, now)
+    if change is None:
+        if first_sent_at is None:
+            return result, None
+        change = merging.confirmation(
+            shard, key
+        )  # The first attempt may still arrive, and must not succeed then.
+    if may_repeat and first_sent_at is None and not isinstance(operation, WriteCollection):
+        change.attach(completions.unchanged(key, now))
+    else:
+        version = (
+            change.version if change.version == shard.version_clock.latest else shard.version_clock.next()
+        )
+        packed = pack_result(result)
+        if first_sent_at is not None:
+            packed = as_retried(packed)
+        change.attach(completions.add(key, operation.request_id, packed, version, now))
+    return result, change
+
+
+def _execute(
+    shard: Shard, operation: Get | Release | Renew | ReadCollection | KeyWrite, now: int
+) -> tuple[Success, Change | None]:
+    if isinstance(operation, Write):
+        return _execute_write(shard, operation, now)
+    if isinstance(operation, ReadCollection):
+        return reading.read_collection(shard, operation, now), None
+    if isinstance(operation, Get):
+        return reading.get(shard, operation), None
+    if isinstance(operation, Release):
+        return reading.release(shard, operation), None
+    lease_ms = shard.namespaces.of(operation.key).lease_ms
+    return RenewResult(shard.leases.renew(operation.key, operation.lease_token, lease_ms)), None
+
+
+def _execute_write(shard: Shard, operation: KeyWrite, now: int) -> tuple[Success, Change | None]:
+    shard.count_write(operation.key, isinstance(operation, Delete), now)
+    shard.sweep_key(operation.key, now)
+    if isinstance(operation, WriteCollection):
+        return collections.write(shard, operation, now)
+    if isinstance(operation, Set):
+        return _set(shard, operation, now)
+    if isinstance(operation, Delete):
+        return _delete(shard, operation, now)
+    if isinstance(operation, Increment):
+        return _increment(shard, operation, now)
+    if isinstance(operation, Touch):
+        return _touch(shard, operation, now)
+    return _rate_limit(shard, operation, now)
+
+
+def _set(shard: Shard, operation: Set, now: int) -> tuple[SetResult, Change | None]:
+    key = operation.key
+    packed = shard.store.peek(key, now)
+    stored = version_of(packed) if packed is not None and is_present(packed, now) else 0
+    reason = _rejection(shard, operation, stored)
+    ttl_ms = operation.ttl_ms
+    if operation.absent:
+        ttl_ms = ttl_ms or shard.namespaces.of(key).absent_ttl_ms
+        reason = reason or (None if ttl_ms else NotStored.NO_TTL)
+    if reason is not None:
+        if operation.lease_token:
+            shard.leases.refuse(key, operation.lease_token)
+        return SetResult(False, stored, reason=reason), None
+    entry = expiry.new_entry(
+        shard,
+        key,
+        b"",
+        version_in(operation.lease_token) or shard.version_clock.next(),
+        now,
+        ttl_ms,
+        operation.stale_ms,
+        operation.load_ms,
+        operation.tags,
+        operation.stale_if_error_ms,
+        operation.absent,
+    )
+    if operation.exact_ttl:
+        expiry.check_exact_ttl(shard, key, operation.ttl_ms, "ttl_seconds", "above 0 and")
+        entry.expires = now + operation.ttl_ms
+        entry.stale_ms = entry.stale_if_error_ms = 0
+    if shard.settling.is_on and (operation.lease_token or not operation.exact_ttl):
+        expiry.limit_to_window(shard, key, entry, operation.lease_token)
+    if packed is not None and (operation.if_present or operation.if_version):
+        shard.origins.inherit(key, entry, origin_of(packed), now)
+    value = operation.value
+    if operation.collection:
+        entry.collection, value = True, NO_IDS + bytes(value)
+        if has_expiring_fields(value, len(NO_IDS)):
+            shard.namespaces.check_expiring_fields(key)
+        entry.stale_ms = entry.stale_if_error_ms = 0
+        expire_with_fields(entry, value, len(NO_IDS), now, shard.clock.wall_ms())
+    return SetResult(True, entry.version), _write(shard, key, entry, value)
+
+
+def _rejection(shard: Shard, operation: Set, stored: int) -> NotStored | None:
+    """Returns why the write's condition or lease fails at the `stored` version (0: absent), or None."""
+    if (
+        (operation.if_absent and stored)
+        or (operation.if_present and not stored)
+        or (operation.if_version and stored != operation.if_version)
+    ):
+        return NotStored.CONDITION
+    token = operation.lease_token
+    return shard.check_lease(operation.key, token, operation.tags) if token else None
+
+
+def _delete(shard: Shard, operation: Delete, now: int) -> tuple[DeleteResult, Change | None]:
+    packed = shard.store.peek(operation.key, now)
+    stored = version_of(packed) if packed is not None else 0
+    outcome = DeleteOutcome.DELETED if packed and is_present(packed, now) else DeleteOutcome.NOT_FOUND
+    if operation.if_version and outcome is DeleteOutcome.NOT_FOUND:
+        return DeleteResult(outcome, 0), None
+    if operation.if_version and stored != operation.if_version:
+        return DeleteResult(DeleteOutcome.CONFLICT, stored), None
+    version = shard.version_clock.next()
+    shard.remove(operation.key, version)
+    return DeleteResult(outcome, version), Change(operation.key, version, None)
+
+
+def _touch(shard: Shard, operation: Touch, now: int) -> tuple[TouchResult, Change | None]:
+    packed = shard.store.peek(operation.key, now)
+    entry = unpack(shard.compression.decompress(packed)) if packed else None
+    if entry is None or entry.absent or not entry.is_fresh(now):
+        return TouchResult(False), None
+    expires, _, _ = expiry.expiry_times(shard, operation.key, operation.ttl_ms, 0, now)
+    if entry.provisional:
+        expires = min(expires or entry.expires, entry.expires)
+    source = _origin_in(entry)
+    entry.version, entry.expires = shard.version_clock.next(), expires
+    shard.origins.inherit(operation.key, entry, source, now)
+    if entry.collection:
+        expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, shard.clock.wall_ms())
+    return TouchResult(True, entry.version), _write(shard, operation.key, entry)
+
+
+def _increment(shard: Shard, operation: Increment, now: int) -> tuple[IncrementResult, Change | None]:
+    current = _fresh_entry(shard, operation.key, now)
+    if current is None and operation.if_present:
+        return IncrementResult(0, 0), None
+    value = None if current is None else current.value
+    total = added(operation.key, value, operation.initial, operation.delta)
+    ttl_ms = 0 if operation.if_present else operation.ttl_ms
+    expires, _, _ = expiry.expiry_times(shard, operation.key, ttl_ms, 0, now)
+    tags = current.tags if current else ()
+    entry = Entry(
+        format_integer(total),
+        shard.version_clock.next(),
+        created=now,
+        expires=current.expires if current and (current.expires or not ttl_ms) else expires,
+        tags=tags,
+        provisional=current is not None and current.provisional,
+    )
+    shard.origins.inherit(operation.key, entry, _origin_in(current), now)
+    return IncrementResult(total, entry.version), _write(shard, operation.key, entry)
+
+
+def _rate_limit(shard: Shard, operation: RateLimit, now: int) -> tuple[RateLimitResult, Change | None]:
+    key = operation.key
+    expiry.check_exact_ttl(shard, key, refill_ms(operation), "burst", "refilled in")
+    current = _fresh_entry(shard, key, now)
+    result, bucket = take_tokens(
+        operation, None if current is None else Bucket(current.value, current.expires - now)
+    )
+    if bucket is None:
+        return result, None
+    result.version = shard.version_clock.next()
+    entry = Entry(bucket.value, result.version, now, now + bucket.ttl_ms)
+    shard.origins.inherit(key, entry, _origin_in(current), now)
+    return result, _write(shard, key, entry)
+
+
+def _fresh_entry(shard: Shard, key: str, now: int) -> Entry | None:
+    """Returns the key's entry if it has an unexpired value. Raises WrongKind for a collection.
+
+    A value that is too long for a counter or a rate limit is cut, because copying it takes long.
+    """
+    packed = shard.store.peek(key, now)
+    if packed and is_collection(packed) and (error := collections.wrong_kind_error(shard, packed)):
+        raise error
+    if not packed:
+        return None
+    plain = shard.compression.decompress(packed)
+    if len(plain) > _CUT_BYTES:
+        plain = Packed(plain[: value_start(plain) + _CUT_BYTES])
+    stored = unpack(plain)
+    return stored if stored.is_fresh(now) and not stored.absent else None
+
+
+def _write(shard: Shard, key: str, entry: Entry, value: Value = b"") -> Change:
+    """Stores the entry, and returns the change to replicate. Passing `value` separately saves a copy."""
+    packed = Packed(pack(entry) + value)
+    room.check_write(shard, key, packed)
+    return Change(key, entry.version, shard.put(key, entry.version, packed))
+
+
+def _origin_in(entry: Entry | None) -> int:
+    return 0 if entry is None else entry.origin or entry.version
