@@ -22,11 +22,11 @@ from cacheservice.node.export.exporter import Exporter
 from cacheservice.node.forwarder import Forwarder
 from cacheservice.node.listing import Listing
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.messages import Action, RegionsConfig, RegionTransport, Request, Response
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.handoff import Handoff
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.rebalancing.transfer import HotReplicas, Transfer
+from cacheservice.node.region_messages import Action, RegionsConfig, RegionTransport, Request, Response
 from cacheservice.node.regions.regions import Regions
 from cacheservice.node.replication.fence_sender import FenceSender
 from cacheservice.node.replication.invalidations import Invalidations
@@ -173,8 +173,7 @@ class Node:
                 self.invalidations,
                 lambda: self.reconciliation.is_pending,
             )
-            self.primary.recorder = self.regions.recorder
-            self.replica.backups = self.regions.custody.backups
+            self.primary.observer = self.replica.observer = self.regions.recorder
             self.invalidations.in_all_regions = self.regions.fences.invalidate
         self._update_drained()
 
@@ -205,8 +204,8 @@ class Node:
     async def accept_offers(self, offers: Sequence[Change], *, kind: OfferKind, timeout_ms: int) -> None:
         """Applies and commits writes from the losing side of a partition. Raises NotReady if that fails."""
         changes = self.reconciliation.apply(offers, kind)
-        if self.regions is not None and kind is OfferKind.WRITES:
-            changes = self.regions.recorder.record_merged([offer.key for offer in offers], changes)
+        if kind is OfferKind.WRITES:
+            changes = self.primary.observer.record_merged([offer.key for offer in offers], changes)
         for ack in await resolve(self.primary.commit(self.router.new_budget(timeout_ms, 0), changes)):
             if not isinstance(ack, int):
                 raise NotReady(ack.message)
@@ -292,8 +291,7 @@ class Node:
 
     def progress(self) -> Progress:
         replicator, ownership = self.replicator, self.ownership
-        is_failing = self.shard.journal is not None and bool(self.shard.journal.failure)
-        is_slow = self.shard.journal is not None and self.shard.journal.is_slow
+        is_failing, is_slow = bool(self.shard.disk.failure), self.shard.disk.is_slow
         has_backlog = (
             replicator.hints
             or self.reconciliation.is_pending

@@ -15,6 +15,7 @@ from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
     DeadlineExceeded,
+    NotOnDisk,
     NotReady,
     OutcomeUnknown,
     Postponed,
@@ -26,6 +27,7 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
+from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import (
     Change,
     CollectionRead,
@@ -48,13 +50,11 @@ from cacheservice.node.operations import (
     is_read_modify_write,
     keys_of,
 )
-from cacheservice.node.outbox.recorder import Recorder
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.routing import MAX_HOPS, date_retry
 from cacheservice.node.shard import merging, reading, transactions, writing
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, as_sets
 from cacheservice.node.shard.completions import is_definite_failure
-from cacheservice.node.shard.journal import Journal
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.response_size import (
     ROW_BYTES,
@@ -95,8 +95,7 @@ class Primary:
         self._ownership = ownership
         self._replicator = replicator
         self._forked = replicator.forked
-        self.recorder: Recorder | None = None
-        """None unless there are other regions."""
+        self.observer = CommitObserver()
         self.reroute: Reroute | None = None
         """Set by `Coordinator`; see takeover.py."""
         self.time_share = TimeShare()
@@ -218,22 +217,16 @@ class Primary:
         Both waits overlap, and end before the budget's deadline.
         """
         timeout_ms = budget.deadline - self._clock.now_ms()
-        alone: Acks = [1] * len(changes)
-        acks: MaybeDeferred[Acks] = alone
+        replicated = None
         if self._ownership.needs_replication:
             replicated = self._replicator.replicate(changes, timeout_ms, takeover)
-            acks = Deferred(replicated)
-            if self.recorder is not None:
-                replicated.add_done_callback(partial(self.recorder.on_replicated, changes))
-        elif self.recorder is not None:
-            self.recorder.outbox.committed(changes, alone)
-        journal = self._shard.journal
-        if journal is None:
+        self.observer.committing(changes, replicated)
+        alone: Acks = [1] * len(changes)
+        acks: MaybeDeferred[Acks] = alone if replicated is None else Deferred(replicated)
+        disk = self._shard.disk
+        if not disk.has_journal:
             return acks
-        keys = [change.key for change in changes]
-        if not journal.needs_sync(keys):
-            return acks
-        return journal.wait_durable(acks, timeout_ms, partial(_with_disk_errors, journal, keys))
+        return disk.when_durable([change.key for change in changes], acks, timeout_ms, _with_disk_errors)
 
     def get_many(
         self,
@@ -307,20 +300,16 @@ class Primary:
         `RequestBudget` describes `term` and `hops_left`.
         """
         keys = [row[0] for row in rows]
-        journal = self._shard.journal
+        disk, observer = self._shard.disk, self.observer
         if not self._ownership.may_read_locally(keys) or self._ownership.refusal() is not None:
             return None
-        if journal is not None and journal.refuses(keys):
-            return None
-        if self._ownership.has_new_holders_since(term):
+        if disk.refuses(keys) or self._ownership.has_new_holders_since(term):
             return None
         if self._shard.completions.may_be_overtaken(keys, request_ids):
             return None
-        recorder = self.recorder
-        needs_commit = self._ownership.needs_replication or journal is not None or recorder is not None
+        needs_commit = self._ownership.needs_replication or disk.has_journal or observer.needs_changes
         versions, errors, changes = writing.set_many(self._shard, rows, with_changes=needs_commit)
-        if recorder is not None:
-            recorder.record_many(changes)
+        observer.record_many(changes)
         if self._forked.is_listing:
             for change in changes:
                 change.mark_replacing()
@@ -409,10 +398,9 @@ class Primary:
             owners = len(self._peers.view.ring.owners(key, operation.min_replicas))
             if owners < operation.min_replicas:
                 raise _too_few_replicas(operation, owners, "was not written, since it could only be")
-        if shard.journal is not None and isinstance(operation, Write):
-            shard.journal.check(key)
-        if self.recorder is not None and isinstance(operation, Write):
-            self.recorder.begin_write(operation)
+        if isinstance(operation, Write):
+            shard.disk.check(key)
+            self.observer.begin_write(operation)
         is_listed = self._forked.is_listing and isinstance(operation, Write)
         if is_listed:
             self._forked.edited(key)
@@ -421,8 +409,8 @@ class Primary:
             change.mark_replacing()
         if change is None and isinstance(operation, Write):
             shard.block_restore(key)
-        if self.recorder is not None and isinstance(operation, Write):
-            change = self.recorder.record(operation, key, change)
+        if isinstance(operation, Write):
+            change = self.observer.record(operation, key, change)
         return result, change
 
     def _transact(
@@ -430,8 +418,8 @@ class Primary:
     ) -> tuple[Result, list[Change]]:
         if refusal is not None and (operation.writes or self._ownership.has_too_few_members):
             raise refusal
-        if operation.writes and self._shard.journal is not None:
-            self._shard.journal.check(operation.key)
+        if operation.writes:
+            self._shard.disk.check(operation.key)
         began = self._clock.now_ms()
         if run is None:
             is_behind = bool(self.queued) and any(key in self.queued for key in operation.writes)
@@ -442,18 +430,16 @@ class Primary:
         is_listed = self._forked.is_listing and bool(operation.writes)
         if is_listed:
             run = partial(self._run_listed, operation, replaced)
-        if self.recorder is not None:
-            self.recorder.begin_transaction(operation)
+        self.observer.begin_transaction(operation)
         try:
             result, changes = transactions.execute(self._shard, self._clock, operation, room, run)
         finally:
             self.time_share.record(operation.key, began, self._clock.now_ms())
         if is_listed:
             self._forked.mark_transaction(operation, changes, replaced)
-        if self.recorder is not None:
-            for change in changes:
-                if change.key in operation.writes:
-                    self.recorder.record(operation, change.key, change)
+        for change in changes:
+            if change.key in operation.writes:
+                self.observer.record(operation, change.key, change)
         return result, changes
 
     def _run_listed(self, operation: Transaction, replaced: set[str], keyspace: Keyspace) -> list[bytes]:
@@ -483,8 +469,8 @@ class Primary:
         return found
 
 
-def _with_disk_errors(journal: Journal, keys: Sequence[str], acks: Acks, failure: str) -> Acks:
-    for row, error in journal.errors(keys, failure).items():
+def _with_disk_errors(acks: Acks, errors: dict[int, NotOnDisk]) -> Acks:
+    for row, error in errors.items():
         acks[row] = error
     return acks
 

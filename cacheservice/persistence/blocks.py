@@ -18,7 +18,7 @@ from cacheservice.clock import Clock
 from cacheservice.namespace import namespace_of
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.compression import Compression
-from cacheservice.node.shard.journal import PendingRecords
+from cacheservice.node.shard.disk.journal import PendingRecords
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard

@@ -20,8 +20,8 @@ from typing import Final
 
 from cacheservice.clock import uptime
 from cacheservice.files import sync_folder
-from cacheservice.node.shard.intents import UnsavedChanges, WriteIntents
-from cacheservice.node.shard.journal import Journal
+from cacheservice.node.shard.disk.intents import UnsavedChanges, WriteIntents
+from cacheservice.node.shard.disk.journal import Journal
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
@@ -237,7 +237,7 @@ class IntentLog:
             new.journal.continue_save()
         data[:start] = _FIRST_LINE  # Last, because it makes the file valid.
         self.intents = WriteIntents(new.snapshot, new.journal, self._shard.namespaces, self._compared)
-        self._shard.intents = self.intents
+        self._shard.disk.intents = self.intents
         _log.info("%s could be written; entries will survive a crash again", self._path)
 
     def begin_snapshot(self) -> None:
@@ -290,7 +290,7 @@ class IntentLog:
 
         `save_time` must succeed first: after a reboot, nothing else tells which entries had expired.
         """
-        self._shard.intents = None
+        self._shard.disk.intents = None
         with suppress(OSError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 await asyncio.to_thread(save_time)

@@ -13,7 +13,7 @@ from math import ceil
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.peers import timeout_for_size_ms
-from cacheservice.node.shard.journal import Journal, PendingRecords
+from cacheservice.node.shard.disk.journal import Journal, PendingRecords
 from cacheservice.persistence.blocks import SnapshotTime, blocks_of
 from cacheservice.persistence.files import FAILED, DataFolder, VolumeFull, number_of
 from cacheservice.persistence.format import JournalWriter, SnapshotWriter

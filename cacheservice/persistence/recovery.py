@@ -289,7 +289,7 @@ def _note_tags(node: Node, changes: list[Change]) -> None:
     if namespaces.strictest_journal():
         for change in changes:
             if change.packed is not None and namespaces.awaits_disk(change.key):
-                node.shard.durable_tags.add(change.packed)
+                node.shard.disk.durable_tags.add(change.packed)
 
 
 def _evictions(node: Node) -> int:
@@ -377,11 +377,11 @@ class BackgroundRestore:
             self._left_out.read += len(rows)
             self._left_out.add(UNCERTAIN, len(changes) - len(current))
             shard = self._node.shard
-            intents, shard.intents = shard.intents, None  # Restoring an entry does not outdate it.
+            intents, shard.disk.intents = shard.disk.intents, None  # Restoring an entry does not outdate it.
             try:
                 self._left_out.add_refused(shard, current, self._node.replica.restore_if_room(current))
             finally:
-                shard.intents = intents
+                shard.disk.intents = intents
             self.count += max(0, len(store) - before)
         return True
 

@@ -351,7 +351,7 @@ class Restorer:
                 self.intent_log = await in_thread(IntentLog, path, self._outdated, shard, self._unrestored)
             except OSError as error:
                 raise UnusableFiles(f"cannot start, because it cannot write {path}: {error}") from None
-            shard.intents = self.intent_log.intents
+            shard.disk.intents = self.intent_log.intents
 
     def _unrestored(self) -> int:
         """Counts the entries that were left out although they are not outdated."""
@@ -361,11 +361,11 @@ class Restorer:
     def journal_outdated(self, shard: Shard) -> None:
         """Records in the shard's new journal, if any, which of its entries `restore` has left out."""
         outdated, self._outdated = self._outdated, None
-        if outdated is not None and shard.journal is not None:
-            outdated.record_in(shard.journal, shard.intents)
+        if outdated is not None and shard.disk.journal is not None:
+            outdated.record_in(shard.disk.journal, shard.disk.intents)
             for key in self._evicted:
                 if not shard.knows(key):
-                    shard.journal.missed(key)
+                    shard.disk.journal.missed(key)
         self._evicted.clear()
 
     async def end(self, seconds: float) -> None:

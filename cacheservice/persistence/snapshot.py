@@ -215,7 +215,7 @@ class Snapshots:
         intent_log = self.restorer.intent_log
         if self._folder is not None and intent_log is not None and namespaces.strictest_journal():
             self._journal = JournalFlusher(
-                node.shard.begin_journal(),
+                node.shard.disk.begin_journal(),
                 self._folder,
                 intent_log,
                 self._clock,

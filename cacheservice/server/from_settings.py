@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from cacheservice.namespace import FOLLOWER_NAMESPACE
 from cacheservice.node.node import NodeConfig
-from cacheservice.node.outbox.messages import RegionsConfig
+from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.server.auth.access import Access

@@ -2369,7 +2369,7 @@ Global___MemberRegionRequest: _TypeAlias = MemberRegionRequest  # noqa: Y015
 
 @_typing.final
 class RegionRequest(_message.Message):
-    """A request of replication between regions; see cacheservice/node/outbox/messages.py."""
+    """A request of replication between regions; see cacheservice/node/region_messages.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

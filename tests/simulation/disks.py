@@ -161,7 +161,7 @@ class Disks:
         stop = self._stops[node.node_id] = ClusterStop(node)
         taken, version = SnapshotTime.of(clock), node.shard.next_version()
         journals, reading = self.journals.get(node.node_id, []), self._clocks[node.node_id].at(taken)
-        if node.shard.journal is not None:
+        if node.shard.disk.journal is not None:
             journals.append(SavedJournal(taken, reading))
         begun, gap = len(journals), self._gaps.get(node.node_id)
         blocks = []
@@ -177,14 +177,14 @@ class Disks:
         del journals[: max(0, begun - 1)]
         if self._gaps.get(node.node_id) is gap:
             self._gaps.pop(node.node_id, None)
-            if node.shard.journal is not None:
-                node.shard.journal.failure = ""
+            if node.shard.disk.journal is not None:
+                node.shard.disk.journal.failure = ""
         if stop.observe(node.ownership.configuration):
             self._final.add(node.node_id)
 
     async def _keep_journal(self, node: Node, clock: Clock) -> None:
         """Puts on the disk what the node notes; what it has noted since is lost when it crashes."""
-        journal = node.shard.journal
+        journal = node.shard.disk.journal
         while journal is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FLUSH_SECONDS):
@@ -230,7 +230,7 @@ class Disks:
         now = SnapshotTime.of(clock)
         self._started[node_id] = disk_clock.at(now)
         if node.shard.namespaces.strictest_journal():
-            node.shard.begin_journal()
+            node.shard.disk.begin_journal()
             self.journals.setdefault(node_id, []).append(SavedJournal(now, disk_clock.at(now)))
         return f"restores {len(node.shard.store)} entries ({recovery.stage.name})"
 

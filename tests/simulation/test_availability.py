@@ -168,7 +168,7 @@ def test_a_full_disk_is_a_warning_until_the_majority_needs_it() -> None:
     async def story(world: World) -> None:
         def fill(name: str) -> None:
             world.disks.full.add(name)
-            journal = world.nodes[name].node.shard.journal
+            journal = world.nodes[name].node.shard.disk.journal
             assert journal is not None
             journal.failure = "no space left"
 

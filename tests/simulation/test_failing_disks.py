@@ -220,14 +220,14 @@ def test_a_node_with_a_slow_disk_coordinates_but_lags_until_it_has_saved_its_fen
     async def story(world: World) -> None:
         await writable(world)
         node = world.nodes["n1"].node
-        assert node.shard.journal is not None
-        node.shard.journal.is_slow = True
+        assert node.shard.disk.journal is not None
+        node.shard.disk.journal.is_slow = True
         world.disks.hung.add("n1")
         await asyncio.sleep(2)
         assert (await node.listing.configuration(0, node.now_ms())).members == {"n2", "n3"}
         assert world.nodes["n2"].node.agreement.failing_disks == {"n1"}
         await node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
-        node.shard.journal.is_slow = False
+        node.shard.disk.journal.is_slow = False
         await asyncio.sleep(2)
         assert node.ownership.joined
         assert not node.progress().is_caught_up

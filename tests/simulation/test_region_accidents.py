@@ -8,7 +8,7 @@ from itertools import count, permutations
 import pytest
 
 from cacheservice.node.operations import Set
-from cacheservice.node.outbox.messages import RegionsConfig
+from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
 from tests.simulation.regions.history import History
 from tests.simulation.regions.region import Region

@@ -10,7 +10,7 @@ from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Operation, Result
-from cacheservice.node.outbox.messages import Request, Response
+from cacheservice.node.region_messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Applied, Fence
 from cacheservice.node.tasks import resolve

@@ -40,7 +40,7 @@ from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change, Operation, Result, Write
-from cacheservice.node.outbox.messages import RegionsConfig, RegionTransport
+from cacheservice.node.region_messages import RegionsConfig, RegionTransport
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.operations import Change, Operation, Result
-from cacheservice.node.outbox.messages import Request, Response
+from cacheservice.node.region_messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Applied, Fence
 

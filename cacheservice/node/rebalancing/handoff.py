@@ -193,22 +193,17 @@ class Handoff:
             await self._send_all(current.term, _PASSES[self._passes_done])
             self._passes_done, self._position = self._passes_done + 1, 0
         await self._send_completions_and_leases(current.term)
-        if self._shard.intents is not None:
-            self._shard.intents.on_compared()
-        await self._sync_journal()
+        await self._sync_disk()
         self._check(current.term)
         self.completed = current.handoff
         self._on_progress()
 
-    async def _sync_journal(self) -> None:
-        """Makes drops and expirations durable, because this node is about to count as in sync."""
-        if (journal := self._shard.journal) is not None:
-            journal.record_time()
-            failure: str = await resolve(journal.wait_durable("", TIMEOUT_MS, lambda _, failure: failure))
-            current = self._ownership.configuration
-            stays = current.is_in_target(self._node_id)
-            if failure and stays and len(current.seats) > 1 and len(current.placements) > 1:
-                raise PeerUnreachable(self._node_id, failure, maybe_executed=False)
+    async def _sync_disk(self) -> None:
+        failure: str = await resolve(self._shard.disk.finish_handoff(TIMEOUT_MS))
+        current = self._ownership.configuration
+        stays = current.is_in_target(self._node_id)
+        if failure and stays and len(current.seats) > 1 and len(current.placements) > 1:
+            raise PeerUnreachable(self._node_id, failure, maybe_executed=False)
 
     def _check(self, term: int) -> None:
         if term != self._ownership.term:

@@ -16,7 +16,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.shard import merging
-from cacheservice.node.shard.journal import NOT_DURABLE
+from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 
 KEYS_PER_COMPARISON = 1_000

@@ -17,9 +17,9 @@ from collections.abc import Sequence
 from cacheservice.errors import CollectionTooLarge, InvalidArgument, ResourceExhausted
 from cacheservice.node.collections.checks import check_stored
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.messages import TIMEOUT_MS
-from cacheservice.node.outbox.outbox import PENDING, Outbox, Peer, Slot
+from cacheservice.node.region_messages import TIMEOUT_MS
 from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Slot
 from cacheservice.node.shard import merging, room
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.messages import BATCH_BYTES, BATCH_ROWS
-from cacheservice.node.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot
+from cacheservice.node.region_messages import BATCH_BYTES, BATCH_ROWS
 from cacheservice.node.region_rows import TAG, VALUE, Row
+from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, origin_of, split_value, tags_of, unpack, version_of
 

@@ -10,8 +10,8 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.outbox.messages import TIMEOUT_MS, RegionTransport, Request, Response
-from cacheservice.node.outbox.outbox import Peer
+from cacheservice.node.region_messages import TIMEOUT_MS, RegionTransport, Request, Response
+from cacheservice.node.regions.outbox.outbox import Peer
 from cacheservice.node.regions.parts import Part, by_primary
 from cacheservice.remote_clock import MAX_DRIFT
 

@@ -12,12 +12,12 @@ from xxhash import xxh3_64_intdigest
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.outbox.messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
-from cacheservice.node.outbox.outbox import Outbox
+from cacheservice.node.region_messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
 from cacheservice.node.region_rows import REMOVAL, VALUE, Row
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
+from cacheservice.node.regions.outbox.outbox import Outbox
 from cacheservice.node.replication.invalidations import Invalidations
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
@@ -169,8 +169,8 @@ class Comparison:
         """Evicted entries were not compared, but near caches and the latest snapshot may still have them."""
         shard, version = self._shard, self._shard.next_version()
         shard.changes.invalidated(Fence(FenceKind.PREFIX, "", version))
-        if shard.intents is not None and any(part.stats.evictions for part in shard.store.parts.values()):
-            shard.intents.fenced(Fence(FenceKind.SHARED_PREFIX, "", version))
+        if any(part.stats.evictions for part in shard.store.parts.values()):
+            shard.disk.outdate_covered(Fence(FenceKind.SHARED_PREFIX, "", version))
 
     async def _compare(self, gap: Row, keys: list[str]) -> None:
         """Asks the gap's origin, or else a region that has compared its own entries already."""

@@ -13,13 +13,13 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.backups import Backups
-from cacheservice.node.outbox.messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
-from cacheservice.node.outbox.outbox import Outbox, Slot
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
+from cacheservice.node.region_messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
 from cacheservice.node.region_rows import GAP, REMOVAL, TAG, VALUE, Row
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
+from cacheservice.node.regions.outbox.backups import Backups
+from cacheservice.node.regions.outbox.outbox import Outbox, Slot
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard

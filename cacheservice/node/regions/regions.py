@@ -15,7 +15,8 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.messages import (
+from cacheservice.node.primary import Primary
+from cacheservice.node.region_messages import (
     BATCH_ROWS,
     TIMEOUT_MS,
     Action,
@@ -25,9 +26,6 @@ from cacheservice.node.outbox.messages import (
     Request,
     Response,
 )
-from cacheservice.node.outbox.outbox import PENDING, UNNEEDED, Outbox, Peer
-from cacheservice.node.outbox.recorder import Recorder
-from cacheservice.node.primary import Primary
 from cacheservice.node.region_rows import GAP, TAG, WARMING, Row
 from cacheservice.node.regions.arrival import Arrival, removal
 from cacheservice.node.regions.authority import Authority
@@ -35,6 +33,8 @@ from cacheservice.node.regions.calls import Link, Members
 from cacheservice.node.regions.comparison import Comparison, differs
 from cacheservice.node.regions.custody import Custody
 from cacheservice.node.regions.fences import RegionFences
+from cacheservice.node.regions.outbox.outbox import PENDING, UNNEEDED, Outbox, Peer
+from cacheservice.node.regions.outbox.recorder import Recorder
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
 from cacheservice.node.replication.invalidations import Invalidations
@@ -82,12 +82,12 @@ class Regions:
         self.was_empty = False
         """Whether the node's previous process is known to have stopped with `is_empty`."""
         self.outbox = outbox = Outbox(config, clock)
-        self.recorder = Recorder(shard, clock, outbox)
         self._members = members = Members(node_id, ownership, transport, self.handle_member)
         links = {peer.name: Link(peer, region_transport, clock) for peer in outbox.peers}
         self.custody = Custody(
             shard, clock, outbox, members, primary, config.backup_bytes, has_offers, agreement.reconsider
         )
+        self.recorder = Recorder(shard, clock, outbox, self.custody.backups)
         self._comparison = Comparison(shard, clock, outbox, members, links, invalidations, self._authority)
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
         self.fences = RegionFences(shard, clock, outbox, members, agreement, invalidations, warming.begin)

@@ -10,11 +10,11 @@ from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, bytes_in
-from cacheservice.node.outbox.messages import BATCH_BYTES, BATCH_ROWS, Action, Cursor, Request, Response
-from cacheservice.node.outbox.outbox import PENDING, Outbox, Slot
+from cacheservice.node.region_messages import BATCH_BYTES, BATCH_ROWS, Action, Cursor, Request, Response
 from cacheservice.node.region_rows import VALUE, WARMING, Row
 from cacheservice.node.regions.batch import may_leave, valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
+from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Slot
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import version_of

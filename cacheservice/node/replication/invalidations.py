@@ -328,7 +328,7 @@ class Invalidations:
         covered = self._require_available(fences)
         for fence in fences:
             self._shard.fence(fence)
-        durable = self._wait_durable(fences, max(1, deadline - self._clock.now_ms()))
+        durable = self._shard.disk.wait_for_fences(fences, max(1, deadline - self._clock.now_ms()))
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
         others = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
         sweep, term = self._remove(fences), self._ownership.term
@@ -478,7 +478,7 @@ class Invalidations:
             elif together[0].version > self._shard.latest_version:
                 raise NotReady("this node's clock is too far behind to apply the invalidation")
             # A known fence may still be on its way to the disk.
-            durable = self._wait_durable(together, MAX_SYNC_MS) or durable
+            durable = self._shard.disk.wait_for_fences(together, MAX_SYNC_MS) or durable
             has_known |= new != together
             if len(sweeps) == CONCURRENT_SWEEPS:
                 removed += await sweeps.pop(0)
@@ -491,32 +491,24 @@ class Invalidations:
 
     async def _applied(self, removed: int, fences: Sequence[Fence], durable: Deferred[str] | None) -> Applied:
         """Waits for the disk. Raises NotReady if one that has not failed yet is too slow."""
-        journal = self._shard.journal
-        if journal is None or durable is None:
+        disk = self._shard.disk
+        if durable is None:
             return Applied(removed)
-        if journal.is_slow and self._ownership.configuration.has_left_behind(self._node_id):
-            self._unawaited_sync = journal.sync()
+        if disk.is_slow and self._ownership.configuration.has_left_behind(self._node_id):
+            self._unawaited_sync = disk.sync()
             return Applied(removed, is_unsaved=True)
-        if not (failure := journal.failure):
+        if not (failure := disk.failure):
             await durable.future
-            if (failure := durable.result()) and not journal.failure:
+            if (failure := durable.result()) and not disk.failure:
                 raise NotReady(f"invalidated, but not yet on the disk of {self._node_id}: {failure}")
         is_needed = failure and not self._ownership.configuration.has_left_behind(self._node_id)
-        disk_error = failure if is_needed and any(map(journal.may_hold, fences)) else ""
+        disk_error = failure if is_needed and any(map(disk.may_hold, fences)) else ""
         return Applied(removed, disk_error, is_unsaved=bool(failure))
 
     @property
     def is_syncing(self) -> bool:
         """Whether fences that this node confirmed while it was excluded have yet to reach its slow disk."""
         return self._unawaited_sync is not None and not self._unawaited_sync.done()
-
-    def _wait_durable(self, fences: list[Fence], timeout_ms: int) -> Deferred[str] | None:
-        """Waits for recorded fences to be journaled; the result is any disk error. None if not required."""
-        journal = self._shard.journal
-        if journal is None:
-            return None
-        # The first wait covers all that has been recorded.
-        return next(filter(None, (journal.wait_for_fence(fence, timeout_ms) for fence in fences)), None)
 
     def _remove(self, fences: list[Fence]) -> asyncio.Future[int]:
         """Removes the entries of fences of one kind and version, even if the caller is cancelled.

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from itertools import groupby
 
-from cacheservice.errors import NotReady
+from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
+from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
-from cacheservice.node.outbox.backups import Backups
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import merging, transactions
-from cacheservice.node.shard.journal import NOT_DURABLE, Journal
+from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import origin_of
 
@@ -43,8 +42,7 @@ class Replica:
         """`has_offers` returns `Reconciliation.is_pending`."""
         self.borrowed = Hints()
         """Keys that this node has stored as the fallback for an excluded owner."""
-        self.backups: Backups | None = None
-        """None unless there are other regions."""
+        self.observer = CommitObserver()
         self._node_id = node_id
         self._shard = shard
         self._ownership = ownership
@@ -61,7 +59,7 @@ class Replica:
         A change that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
         """
         self._agreement.admit(sender, term)
-        ownership, journal = self._ownership, self._shard.journal
+        ownership, disk = self._ownership, self._shard.disk
         keys = [change.key for change in changes]
         if not ownership.is_stable:
             for key in keys:
@@ -74,19 +72,15 @@ class Replica:
                     self._spare_replicas.make_room(key, size)
         if self._replicator.forked.is_listing:
             self._replicator.forked.received(changes)
-        if self.backups is not None:
-            self.backups.record(sender, changes)
+        self.observer.received(sender, changes)
         self._shard.unconfirmed.release(sender, changes)
-        if journal is not None and journal.refuses(keys):
+        if disk.refuses(keys):
             # A change that builds on a lost record could bring a part of its transaction to the disk.
             awaits_disk = self._shard.namespaces.awaits_disk
             others = [change for change in changes if not awaits_disk(change.key)]
             merged = iter(self._merge_all(others, sender))
             return [NOT_DURABLE if awaits_disk(key) else next(merged) for key in keys]
-        versions = self._merge_all(changes, sender)
-        if journal is None or not journal.needs_sync(keys):
-            return versions
-        return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
+        return disk.when_durable(keys, self._merge_all(changes, sender), timeout_ms, _reject_not_durable)
 
     def _merge_all(self, changes: Sequence[Change], sender: str) -> list[int]:
         if any(change.group is not None for change in changes):
@@ -170,10 +164,10 @@ class Replica:
         if are_used:
             for key in keys:
                 self._shard.store.warm(key)
-        versions, journal = self._shard.versions(keys), self._shard.journal
-        if journal is not None and journal.failure and all(map(self._ownership.is_primary, keys)):
+        versions = self._shard.versions(keys)
+        if self._shard.disk.failure and all(map(self._ownership.is_primary, keys)):
             return versions  # The sender only verifies its copies, so that it can take over from this node.
-        return self._when_durable(keys, versions, timeout_ms)
+        return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 
     def accept_handoff(
         self,
@@ -193,23 +187,14 @@ class Replica:
         self._agreement.admit(sender, term)
         if self._has_offers():
             raise NotReady("this node is still merging writes that it accepted during a partition")
-        keys, journal = [change.key for change in changes], self._shard.journal
-        if journal is not None and journal.refuses(keys):
+        keys = [change.key for change in changes]
+        if self._shard.disk.refuses(keys):
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
         self._discard_unacknowledged(changes)
         is_drain = not self._ownership.configuration.is_in_target(sender)
         versions = self.restore(changes, if_room=if_room, is_drain=is_drain)
-        return self._when_durable(keys, versions, timeout_ms)
-
-    def _when_durable(
-        self, keys: Sequence[str], versions: list[int], timeout_ms: int
-    ) -> MaybeDeferred[list[int]]:
-        """Defers `versions` until the journaled keys are durable, as the sender may then drop its entries."""
-        journal = self._shard.journal
-        if journal is None or not journal.request_sync(keys):
-            return versions
-        return journal.wait_durable(versions, timeout_ms, partial(_reject_not_durable, journal, keys))
+        return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 
     def restore(
         self, changes: Sequence[Change], *, if_room: bool = True, is_drain: bool = False
@@ -258,9 +243,6 @@ class Replica:
         return merging.accept_handoff(self._shard, change, if_room=if_room or not is_primary, cold=if_room)
 
 
-def _reject_not_durable(
-    journal: Journal, keys: Sequence[str], versions: list[int], failure: str
-) -> list[int]:
+def _reject_not_durable(versions: list[int], not_durable: dict[int, NotOnDisk]) -> list[int]:
     """Replaces by NOT_DURABLE the versions of the entries that had to be durable, after a failed sync."""
-    not_durable = journal.errors(keys, failure)
     return [NOT_DURABLE if row in not_durable else version for row, version in enumerate(versions)]

@@ -24,7 +24,7 @@ from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard import merging
-from cacheservice.node.shard.journal import NOT_DURABLE
+from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
 from cacheservice.node.takeover import Acks, Takeover

@@ -17,7 +17,7 @@ from cacheservice.node.operations import (
     Operation,
     Write,
 )
-from cacheservice.node.shard.journal import NOT_DURABLE
+from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
@@ -114,8 +114,8 @@ def _merge(shard: Shard, change: Change, now: int, has_fences: bool, cold: bool)
             return stored
         if 0 < stored < version:
             shard.remove(key, stored)
-        elif shard.journal is not None and not shard.knows(key):
-            shard.journal.missed(key)
+        elif shard.disk.has_journal and not shard.knows(key):
+            shard.disk.missed(key)
         if not stored:  # A background restore must not add an entry that the primary has replaced.
             shard.tombstones.written(key, version)
             shard.outdate_on_disk(key)
@@ -153,10 +153,8 @@ def _merge(shard: Shard, change: Change, now: int, has_fences: bool, cold: bool)
     except ResourceExhausted:
         # The older entry must not be served once the newer one is acknowledged elsewhere.
         tombstones.written(key, version)
-        if shard.journal is not None:
-            shard.journal.wrote(key, packed)
+        shard.disk.wrote(key, packed)
         shard.part(key).evict(key)
-        shard._record_intent(key)
         shard.changes.key_changed(key, version)
         return 0
     return version
@@ -198,10 +196,7 @@ def state_of(shard: Shard, key: str) -> Change:
         # A loaded value gets the version of its token, and must win even if it overtakes this change.
         version = version_in(lease.tokens[-1]) - 1 if lease and lease.tokens else shard.version_clock.next()
         change = Change(key, version, None, kind=ABSENCE)
-        if shard.journal is not None and shard.journal.failure:
-            shard.journal.record_time()  # The absence may be a part of a transaction that the disk lacks.
-        elif shard.journal is not None:
-            shard.journal.missed(key)
+        shard.disk.reported_absent(key)
     change.lease = lease
     return with_completions(shard, [change])[0]
 

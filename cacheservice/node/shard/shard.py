@@ -17,8 +17,7 @@ from cacheservice.node.shard.absences import Absences
 from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.completions import Completions
 from cacheservice.node.shard.compression import Compression
-from cacheservice.node.shard.intents import WriteIntents
-from cacheservice.node.shard.journal import DurableTags, Journal
+from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.shard.leases import Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.origins import Origins
@@ -74,7 +73,6 @@ class Shard:
         self.budgets = budgets or Budgets()
         self.fences = Fences(clock, self.budgets, namespaces)
         self.origins = Origins(store, clock, self.fences, namespaces)
-        self.durable_tags = DurableTags()
         self.running_sweeps: dict[Task[int], list[Fence]] = {}
         """The fences whose entries the store may still hold, by the task that removes them."""
         self.leases = Leases(clock, random, self.budgets)
@@ -84,10 +82,7 @@ class Shard:
         self.completions = Completions(clock.now_ms(), self.budgets)
         self.unconfirmed = Unconfirmed(node_id, self.stored_bytes)
         self.changes = ChangeFeed()
-        self.journal: Journal | None = None
-        """Buffers the shard's changes for the disk; None unless a namespace has a journal."""
-        self.intents: WriteIntents | None = None
-        """Records which entries on the disk are outdated; None without a data_dir."""
+        self.disk = Disk(node_id, namespaces, self.report_evictions)
         self.makes_deltas = True
         """Whether changes come with a `Change.delta`, which only replicas need."""
         self.clock = clock
@@ -116,12 +111,6 @@ class Shard:
         self.recent_traffic = Traffic(
             namespaces.by_name, random, clock.now_ms(), self.hot, self._hourly_reads
         )
-
-    def begin_journal(self) -> Journal:
-        """Records all further changes in a new `journal`, and returns it."""
-        journal = self.journal = Journal(self.node_id, self.namespaces, self.durable_tags)
-        self.report_evictions(journal.missed)
-        return journal
 
     def report_evictions(self, on_evict: Callable[[str], None]) -> None:
         """Sets `Store.on_evict` for the partitions that have keys with `journal = "write"`."""
@@ -189,9 +178,7 @@ class Shard:
             self.completions.discard(key, self.clock.now_ms())
         version = self.version(key)
         self.tombstones.forget(key)
-        if self.journal is not None:
-            self.journal.dropped(key, version)
-        self._record_intent(key)
+        self.disk.discarded(key, version)
         if self.store.drop(key):
             # Near caches refuse entries below this version, so it must not exceed that of a successor.
             self.changes.key_changed(key, version + 1)
@@ -205,16 +192,10 @@ class Shard:
         if self.tombstones.is_retaining and not (self.holds(key) or self.namespaces.of(key).journal):
             self.tombstones.mark_outdated(key, self.next_version())
 
-    def _record_intent(self, key: str) -> None:
-        if self.intents is not None:
-            self.intents.changed(key)
-
     def outdate_on_disk(self, key: str) -> None:
         """If the key is not in memory, keeps a restart from restoring an entry that was evicted."""
-        if self.intents is not None and not (self.knows(key) or self.namespaces.awaits_disk(key)):
-            self.intents.changed(key)
-            if self.journal is not None:
-                self.journal.dropped(key, 0)
+        if self.disk.can_outdate(key) and not self.knows(key):
+            self.disk.discarded(key, 0)
 
     def term_began(self, term: int, first_version: int) -> None:
         """Makes all versions that are assigned here from now on higher than the term's `first_version`."""
@@ -249,10 +230,8 @@ class Shard:
         self.origins.announcements.arrived(fence)
         if is_new and fence.kind not in FLUSHED_KINDS.values():  # Its window opened when the flush began.
             self.settling.invalidated(fence)
-        if is_new and self.journal is not None:
-            self.journal.fenced(fence)
-        if is_new and self.intents is not None:
-            self.intents.fenced(fence)
+        if is_new:
+            self.disk.fenced(fence)
         return is_new
 
     def version(self, key: str) -> int:
@@ -291,8 +270,8 @@ class Shard:
         The drop is journaled: this node will miss later writes of the key, so a restart must not restore it.
         """
         is_dropped = self.drop(key, version)
-        if is_dropped and self.journal is not None:
-            self.journal.dropped(key, version)
+        if is_dropped:
+            self.disk.handed_off(key, version)
         return is_dropped
 
     def holds(self, key: str, min_version: int = 0) -> bool:
@@ -326,10 +305,7 @@ class Shard:
             self.tombstones.written(key, version)
         if self.leases.may_exist:
             self.leases.settle(key, version)
-        if self.journal is not None:
-            self.journal.wrote(key, packed)
-        if self.intents is not None:
-            self.intents.changed(key)
+        self.disk.wrote(key, packed)
         self.changes.key_changed(key, version)
         return packed if stored is packed else compression.attach_dictionary(stored)
 
@@ -338,10 +314,7 @@ class Shard:
         self.store.delete(key)
         self.tombstones.add(key, version)
         self.settling.changed(key)
-        if self.journal is not None:
-            self.journal.removed(key, version)
-        if self.intents is not None:
-            self.intents.changed(key)
+        self.disk.removed(key, version)
         if self.leases.may_exist:
             self.leases.settle(key, version)
         self.changes.key_changed(key, version)

@@ -58,8 +58,7 @@ def merge(shard: Shard, group: list[Change]) -> list[int]:
     if shard.namespaces.of(group[0].key).is_strict and not _fits(shard, group):
         return [0] * len(group)
     versions = merging.merge_many(shard, group)
-    if shard.journal is not None:
-        shard.journal.keep_together([each.key for each in group])
+    shard.disk.keep_together([each.key for each in group])
     return versions
 
 
@@ -123,8 +122,8 @@ def _commit(
     for key in missed:
         if key not in staged:
             shard.changes.key_changed(key, version)
-    if len(staged) > 1 and shard.journal is not None:
-        shard.journal.keep_together(list(staged))
+    if len(staged) > 1:
+        shard.disk.keep_together(list(staged))
     # An attempt that changed nothing needs a record only to stop an earlier one that is still on its way.
     is_retry = operation.first_sent_at is not None
     for change in changes:

@@ -7,7 +7,7 @@ from collections.abc import Sized
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.messages import Action, Cursor, Request, Response
+from cacheservice.node.region_messages import Action, Cursor, Request, Response
 from cacheservice.node.region_rows import PREFIX, TAG, WARMING
 from cacheservice.server.codecs import decode, region_rows, replication
 from cacheservice.server.codecs.columns import are_plain, listed

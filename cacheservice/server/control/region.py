@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cacheservice.errors import FailedPrecondition, InvalidArgument, format_key
 from cacheservice.node.node import Node
-from cacheservice.node.outbox.messages import TIMEOUT_MS
+from cacheservice.node.region_messages import TIMEOUT_MS
 from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access

@@ -13,9 +13,9 @@ from cacheservice.latency import OWNERS, REPLICAS, WaitingFor
 from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
 from cacheservice.node.operations import Change, Operation, Result, bytes_in
-from cacheservice.node.outbox.messages import Request, Response
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 from cacheservice.node.pubsub.transport import Interest
+from cacheservice.node.region_messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import Applied, Fence

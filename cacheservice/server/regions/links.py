@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.outbox.messages import TIMEOUT_MS, Request, Response
+from cacheservice.node.region_messages import TIMEOUT_MS, Request, Response
 from cacheservice.node.regions.regions import Regions
 from cacheservice.rpc.channel import MAX_AGE_SECONDS, CallFailed, Channel, MemoryBudget, node_connector, stub
 from cacheservice.server.codecs import regions as codec

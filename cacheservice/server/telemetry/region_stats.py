@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cacheservice.node.node import Node
-from cacheservice.node.outbox.messages import PeerStatus
+from cacheservice.node.region_messages import PeerStatus
 from cacheservice.server.telemetry.series import Series, by
 from cacheservice.v1.admin_pb2 import RegionStats
 

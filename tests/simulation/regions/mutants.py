@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cacheservice.node.outbox.backups import Backups
-from cacheservice.node.outbox.outbox import UNNEEDED, Outbox
-from cacheservice.node.outbox.recorder import Recorder
 from cacheservice.node.region_rows import Row
 from cacheservice.node.regions import regions
 from cacheservice.node.regions.arrival import Arrival
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import Batch
 from cacheservice.node.regions.custody import Custody
+from cacheservice.node.regions.outbox.backups import Backups
+from cacheservice.node.regions.outbox.outbox import UNNEEDED, Outbox
+from cacheservice.node.regions.outbox.recorder import Recorder
 from cacheservice.node.regions.warming import Warming
 from cacheservice.node.replication import invalidations
 

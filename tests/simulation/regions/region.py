@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.messages import PeerStatus, RegionsConfig, Request, Response
+from cacheservice.node.region_messages import PeerStatus, RegionsConfig, Request, Response
 from cacheservice.node.region_rows import PREFIX, REMOVAL, TAG
 from cacheservice.store.entry import shifted
 from tests.simulation.regions.history import History

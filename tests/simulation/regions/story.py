@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from cacheservice.node.cluster.agreement import LEASE_MS
-from cacheservice.node.outbox.messages import RegionsConfig
+from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.region_rows import GAP
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import FenceKind

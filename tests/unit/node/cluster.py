@@ -15,7 +15,7 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change, Get, GetOutcome, GetResult, Operation, Result, Set, SetResult
-from cacheservice.node.outbox.messages import RegionTransport
+from cacheservice.node.region_messages import RegionTransport
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve

@@ -32,7 +32,8 @@ from cacheservice.node.operations import (
     Touch,
 )
 from cacheservice.node.shard import merging
-from cacheservice.node.shard.journal import MAX_PENDING_BYTES, NOT_DURABLE, Journal, PendingRecords
+from cacheservice.node.shard.disk.disk import NOT_DURABLE
+from cacheservice.node.shard.disk.journal import MAX_PENDING_BYTES, Journal, PendingRecords
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
@@ -64,8 +65,8 @@ def node_at(clock: ManualClock) -> Node:
 
 async def with_journal(clock: ManualClock) -> tuple[Node, Journal]:
     node = await found_cluster(node_at(clock))
-    node.shard.journal = Journal("n1", NAMESPACES, node.shard.durable_tags)
-    return node, node.shard.journal
+    node.shard.disk.journal = Journal("n1", NAMESPACES, node.shard.disk.durable_tags)
+    return node, node.shard.disk.journal
 
 
 async def one(node: Node, operation: Operation) -> Result:

@@ -18,7 +18,7 @@ from cacheservice.errors import (
 )
 from cacheservice.node.operations import TO_LOAD, GetOutcome, Increment, Transaction, TransactionResult
 from cacheservice.node.shard import writing
-from cacheservice.node.shard.journal import DurableTags, Journal
+from cacheservice.node.shard.disk.journal import DurableTags, Journal
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.transactions import execute
 from cacheservice.node.tasks import resolve
@@ -89,7 +89,7 @@ async def test_each_holder_journals_the_keys_together(cluster: Cluster) -> None:
         for name in ("n2", "n3")
     }
     for name, journal in journals.items():
-        cluster.nodes[name].shard.journal = journal
+        cluster.nodes[name].shard.disk.journal = journal
     for command, is_atomic in (f"SET {A} 1", False), (f"RENAME {A} {B}", True):
         await run(cluster, command)
         assert [journal.take().is_atomic for journal in journals.values()] == [is_atomic] * 2

@@ -166,14 +166,14 @@ def test_a_suspend_ages_only_the_files_from_before_it() -> None:
 async def test_an_absence_is_written_again_only_after_a_write_or_a_failure(machine: Machine) -> None:
     async with machine.process("write") as process:
         shard = process.node.shard
-        assert shard.journal is not None
+        assert shard.disk.journal is not None
         for _ in range(2):
             await save(process, has_snapshot=False)
             machine.clock.advance(31_000)
             for needs_sync, failure in ((True, "no space left"), (True, ""), (False, "")):
                 merging.confirmation(shard, "key")
-                assert shard.journal.needs_sync(["key"]) == needs_sync
-                shard.journal.take().settle(failure)
+                assert shard.disk.journal.needs_sync(["key"]) == needs_sync
+                shard.disk.journal.take().settle(failure)
                 await process.flush()
 
 
@@ -184,7 +184,7 @@ async def test_an_entry_that_was_seen_to_expire_stays_expired(
 ) -> None:
     async with machine.process(mode, is_killed=True) as process:
         shard = process.node.shard
-        assert shard.journal is not None
+        assert shard.disk.journal is not None
         await save(process, has_snapshot=False)
         machine.clock.advance(31_000)
         if seen_by == "primary":
@@ -192,8 +192,8 @@ async def test_an_entry_that_was_seen_to_expire_stays_expired(
         elif seen_by == "replica":
             merging.merge(shard, Change("key", shard.next_version(), None, kind=ABSENCE))
         elif seen_by == "handoff":
-            shard.journal.record_time()
-        assert shard.journal.needs_sync(["key"]) == (seen_by in ("primary", "replica"))
+            shard.disk.journal.record_time()
+        assert shard.disk.journal.needs_sync(["key"]) == (seen_by in ("primary", "replica"))
         await process.flush()
     if seen_by == "restore":
         assert not await machine.ttl_ms(mode)

@@ -25,8 +25,10 @@ async def test_an_entry_that_a_quota_has_evicted_stays_out(tmp_path: Path) -> No
             await node.set(key)
         shard = node.node.shard
         list(Quotas(shard.store, SystemClock(), lambda: [Quota("a", ("first",), 1)], Counter()).enforce())
-        assert shard.journal is not None
-        assert shard.journal.needs_sync(["first"]), "a write that finds it missing must wait for the disk"
+        assert shard.disk.journal is not None
+        assert shard.disk.journal.needs_sync(["first"]), (
+            "a write that finds it missing must wait for the disk"
+        )
     async with life(tmp_path) as node:
         assert node.held() == KEYS[1:]
 
@@ -104,8 +106,8 @@ async def test_a_failing_disk_matters_for_the_tags_of_restored_entries(tmp_path:
         writing.apply(node.node.shard, Set("second", b"v", tags=("in-journal",)))
     async with life(tmp_path) as node:
         shard = node.node.shard
-        assert shard.journal is not None
-        shard.journal.failure = "full"
+        assert shard.disk.journal is not None
+        shard.disk.journal.failure = "full"
         for tag, error in ("in-snapshot", "full"), ("in-journal", "full"), ("other", ""):
             applied = await node.node.invalidations.apply([Fence(FenceKind.TAG, tag, shard.next_version())])
             assert applied.disk_error == error

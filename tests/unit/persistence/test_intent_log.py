@@ -17,7 +17,7 @@ from cacheservice.node.cluster.configuration import Configuration, Seat, Vote
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.shard import merging, writing
-from cacheservice.node.shard.intents import ChangeSet, UnsavedChanges
+from cacheservice.node.shard.disk.intents import ChangeSet, UnsavedChanges
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.persistence import intent_log, snapshot
@@ -236,8 +236,8 @@ async def test_a_handoff_cannot_vouch_for_evicted_entries(data: Path, journal: s
         await save_keys(node)
         shard = node.node.shard
         shard.store.parts[""].stats.evictions += evictions
-        assert shard.intents is not None
-        shard.intents.on_compared()
+        assert shard.disk.intents is not None
+        shard.disk.intents.on_compared()
         await node.flush()
     assert await restored(data, journal) == ([] if evictions else KEYS)
 

@@ -35,7 +35,7 @@ async def test_no_write_is_durable_before_the_vote(tmp_path: Path, is_repaired: 
     async with life(tmp_path, journal="write") as node:
         storage, journal = (
             node.snapshots.vote_storage(vote_to_bytes, vote_from_bytes),
-            node.node.shard.journal,
+            node.node.shard.disk.journal,
         )
         assert storage is not None
         assert journal is not None
@@ -90,7 +90,7 @@ async def test_a_lower_version_is_replayed_after_a_discarded_tombstone(tmp_path:
 
 async def test_a_confirmation_waits_for_records_that_are_being_written(tmp_path: Path) -> None:
     async with life(tmp_path) as node:
-        journal = node.node.shard.journal
+        journal = node.node.shard.disk.journal
         assert journal is not None
         journal.removed("key", 9)
         records = journal.take()

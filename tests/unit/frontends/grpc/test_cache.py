@@ -21,7 +21,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.membership import PROTOCOL
-from cacheservice.node.shard.journal import NOT_DURABLE
+from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb

@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.backups import Backups
-from cacheservice.node.outbox.messages import TIMEOUT_MS, RegionsConfig
-from cacheservice.node.outbox.outbox import PENDING, UNNEEDED, Outbox
+from cacheservice.node.region_messages import TIMEOUT_MS, RegionsConfig
 from cacheservice.node.region_rows import PREFIX, REMOVAL, TAG, VALUE, Row
+from cacheservice.node.regions.outbox.backups import Backups
+from cacheservice.node.regions.outbox.outbox import PENDING, UNNEEDED, Outbox
 
 PEERS = ("ap", "us")
 NAMES = ("a", "ab", "b")

@@ -21,10 +21,10 @@ from cacheservice.node.operations import (
     Set,
     Transaction,
 )
-from cacheservice.node.outbox.messages import Action, PeerStatus, RegionsConfig, Request, Response
-from cacheservice.node.outbox.outbox import PENDING
+from cacheservice.node.region_messages import Action, PeerStatus, RegionsConfig, Request, Response
 from cacheservice.node.region_rows import GAP, REMOVAL, WARMING, Row
 from cacheservice.node.regions import regions as wiring
+from cacheservice.node.regions.outbox.outbox import PENDING
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import FenceKind

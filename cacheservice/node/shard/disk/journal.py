@@ -24,8 +24,6 @@ RECORD_BYTES: Final = 100
 """Approximate size of a record without its value, in bytes."""
 MAX_MISSED_KEYS: Final = 1_000
 """Number of recorded absences that are remembered, so that polling an empty queue needs no disk."""
-NOT_DURABLE: Final = 1
-"""Takes the place of a version in a node's response if the change had to be on its disk, and is not."""
 
 
 class PendingRecords:

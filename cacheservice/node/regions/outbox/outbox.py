@@ -16,7 +16,7 @@ from cacheservice.clock import Clock
 from cacheservice.names import DATABASE_0_TAG, is_in_database_0
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.messages import TIMEOUT_MS, PeerStatus, RegionsConfig
+from cacheservice.node.region_messages import TIMEOUT_MS, PeerStatus, RegionsConfig
 from cacheservice.node.region_rows import GAP, PREFIX, REMOVAL, TAG, VALUE, WARMING, Row
 
 SLOT_BYTES: Final = 350

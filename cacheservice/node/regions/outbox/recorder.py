@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from cacheservice.clock import Clock
+from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import (
     WRITE,
     Change,
@@ -18,8 +20,9 @@ from cacheservice.node.operations import (
     Write,
     WriteCollection,
 )
-from cacheservice.node.outbox.outbox import Outbox
 from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.regions.outbox.backups import Backups
+from cacheservice.node.regions.outbox.outbox import Outbox
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.namespaces import RegionMode
@@ -28,11 +31,14 @@ from cacheservice.store import Freshness, freshness, is_absent, is_collection
 from cacheservice.store.entry import created_at
 
 
-class Recorder:
-    """The primary calls `begin` before an operation, and `record` or `record_many` before it commits."""
+class Recorder(CommitObserver):
+    """Adds rows to the outbox on a key's primary, and their copies to the backups on its replicas."""
 
-    def __init__(self, shard: Shard, clock: Clock, outbox: Outbox) -> None:
+    def __init__(self, shard: Shard, clock: Clock, outbox: Outbox, backups: Backups) -> None:
+        super().__init__()
+        self.needs_changes = True
         self.outbox = outbox
+        self._backups = backups
         self._shard = shard
         self._clock = clock
         self._namespaces = shard.namespaces
@@ -40,21 +46,18 @@ class Recorder:
         self._created: dict[str, int] = {}
         """When the values that the current transaction may replace were written."""
 
-    def begin(self) -> None:
-        self._version_before = self._shard.latest_version
-
     def begin_write(self, operation: Write) -> None:
-        """Like `begin`. Raises InvalidArgument for a counter, rate limit or lock that would travel."""
+        """Raises InvalidArgument for a counter, rate limit or lock that would travel."""
         if (
             isinstance(operation, (Increment, RateLimit))
             or (isinstance(operation, Set) and operation.exact_ttl)
             or (isinstance(operation, WriteCollection) and operation.is_increment)
         ):
             self._namespaces.check_local(operation.key)
-        self.begin()
+        self._version_before = self._shard.latest_version
 
     def begin_transaction(self, operation: Transaction) -> None:
-        self.begin()
+        self._version_before = self._shard.latest_version
         now, self._created = self._clock.now_ms(), {}
         for key in operation.writes:
             entry = self._shard.store.peek(key, now)
@@ -105,7 +108,16 @@ class Recorder:
                 self._add(change, REMOVAL, self._shard.next_version(), mode, now)
         return list(by_key.values())
 
-    def on_replicated(self, changes: Sequence[Change], acks: Future[Any]) -> None:
+    def committing(self, changes: Sequence[Change], acks: Future[Any] | None) -> None:
+        if acks is None:
+            self.outbox.committed(changes, [1] * len(changes))
+        else:
+            acks.add_done_callback(partial(self._on_replicated, changes))
+
+    def received(self, primary: str, changes: Sequence[Change]) -> None:
+        self._backups.record(primary, changes)
+
+    def _on_replicated(self, changes: Sequence[Change], acks: Future[Any]) -> None:
         self.outbox.committed(changes, [None] * len(changes) if acks.cancelled() else acks.result())
 
     def _keeps_value(self, operation: Write, key: str, entry: bytes) -> bool:

@@ -7,8 +7,8 @@ from typing import Final
 
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.operations import Change
-from cacheservice.node.outbox.outbox import Outbox
 from cacheservice.node.region_rows import VALUE, Row
+from cacheservice.node.regions.outbox.outbox import Outbox
 
 BACKUP_BYTES: Final = 250
 """Approximate size of a copy, without its key."""

@@ -1,0 +1,40 @@
+"""The seam for a feature that follows the writes of clients, as replication between regions does."""
+
+from __future__ import annotations
+
+from asyncio import Future
+from collections.abc import Sequence
+from typing import Any
+
+from cacheservice.node.operations import Change, Transaction, Write
+
+
+class CommitObserver:
+    """Does nothing; a feature overrides the methods. All but `received` are called on a key's primary."""
+
+    def __init__(self) -> None:
+        self.needs_changes = False
+        """Whether plain writes must make their changes even if no replica or journal needs them."""
+
+    def begin_write(self, operation: Write) -> None:
+        """Is called before the write is applied. May raise a CacheServiceError to refuse it."""
+
+    def begin_transaction(self, operation: Transaction) -> None:
+        """Is called before the transaction is applied."""
+
+    def record(self, operation: Write, key: str, change: Change | None) -> Change | None:
+        """Gets what the operation has done to one of its keys. Returns the change to commit."""
+        return change
+
+    def record_many(self, changes: list[Change]) -> None:
+        """Gets the changes of plain writes."""
+
+    def record_merged(self, keys: list[str], changes: list[Change]) -> list[Change]:
+        """Gets the keys and the changes of a merge after a partition. Returns the changes to commit."""
+        return changes
+
+    def committing(self, changes: Sequence[Change], acks: Future[Any] | None) -> None:
+        """Gets changes with the future of their replication, or with None if they need no replica."""
+
+    def received(self, primary: str, changes: Sequence[Change]) -> None:
+        """Gets the changes that this node has received as a replica."""

@@ -1,0 +1,180 @@
+"""The seam between a node and its disk."""
+
+from __future__ import annotations
+
+from asyncio import Future
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from cacheservice.errors import NotOnDisk
+from cacheservice.node.deferred import Deferred, MaybeDeferred, T
+from cacheservice.node.shard.disk.intents import WriteIntents
+from cacheservice.node.shard.disk.journal import DurableTags, Journal
+from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.tombstones import Fence
+
+NOT_DURABLE: Final = 1
+"""Takes the place of a version in a node's response if the change had to be on its disk, and is not."""
+
+
+class Disk:
+    """Passes a shard's changes to the journal and the write-intent log, and lets writes wait for the journal.
+
+    It does nothing until `persistence` attaches a log. So a node without a disk runs the same code.
+    """
+
+    def __init__(
+        self, node_id: str, namespaces: Namespaces, report_evictions: Callable[[Callable[[str], None]], None]
+    ) -> None:
+        self.journal: Journal | None = None
+        """Buffers changes for the disk; None unless a namespace has a journal."""
+        self.intents: WriteIntents | None = None
+        """Records which entries on the disk are outdated; None without a data_dir."""
+        self.durable_tags = DurableTags()
+        self._node_id = node_id
+        self._namespaces = namespaces
+        self._report_evictions = report_evictions
+
+    def begin_journal(self) -> Journal:
+        """Records all further changes in a new `journal`, and returns it."""
+        journal = self.journal = Journal(self._node_id, self._namespaces, self.durable_tags)
+        self._report_evictions(journal.missed)
+        return journal
+
+    # What the shard reports.
+
+    def wrote(self, key: str, packed: bytes) -> None:
+        if self.journal is not None:
+            self.journal.wrote(key, packed)
+        if self.intents is not None:
+            self.intents.changed(key)
+
+    def removed(self, key: str, version: int) -> None:
+        if self.journal is not None:
+            self.journal.removed(key, version)
+        if self.intents is not None:
+            self.intents.changed(key)
+
+    def fenced(self, fence: Fence) -> None:
+        if self.journal is not None:
+            self.journal.fenced(fence)
+        self.outdate_covered(fence)
+
+    def discarded(self, key: str, version: int) -> None:
+        """The entry or tombstone was forgotten. A lower version may follow it."""
+        self.handed_off(key, version)
+        if self.intents is not None:
+            self.intents.changed(key)
+
+    def handed_off(self, key: str, version: int) -> None:
+        """The entry was dropped, and this node will miss the key's later writes."""
+        if self.journal is not None:
+            self.journal.dropped(key, version)
+
+    def missed(self, key: str) -> None:
+        """The key has no entry, so one that was evicted or has expired must not return."""
+        if self.journal is not None:
+            self.journal.missed(key)
+
+    def reported_absent(self, key: str) -> None:
+        """Like `missed`, for an absence that is sent to other nodes."""
+        if self.journal is not None and self.journal.failure:
+            self.journal.record_time()  # The absence may be a part of a transaction that the disk lacks.
+        else:
+            self.missed(key)
+
+    def can_outdate(self, key: str) -> bool:
+        """Whether the write-intent log covers the key."""
+        return self.intents is not None and not self._namespaces.awaits_disk(key)
+
+    def outdate_covered(self, fence: Fence) -> None:
+        """Keeps a restart from restoring the entries that the fence covers, unless they await the disk."""
+        if self.intents is not None:
+            self.intents.fenced(fence)
+
+    def keep_together(self, keys: Sequence[str]) -> None:
+        """Has a restart replay all pending changes of a transaction's keys, or none."""
+        if self.journal is not None:
+            self.journal.keep_together(keys)
+
+    # Its health.
+
+    @property
+    def has_journal(self) -> bool:
+        return self.journal is not None
+
+    @property
+    def failure(self) -> str:
+        """See `Journal.failure`."""
+        return "" if self.journal is None else self.journal.failure
+
+    @property
+    def is_slow(self) -> bool:
+        """See `Journal.is_slow`."""
+        return self.journal is not None and self.journal.is_slow
+
+    def refuses(self, keys: Sequence[str]) -> bool:
+        """Whether the disk is failing, and any of the keys needs `journal = "write"` durability."""
+        return self.journal is not None and self.journal.refuses(keys)
+
+    def check(self, key: str) -> None:
+        """Raises NotOnDisk if the key cannot be written at present."""
+        if self.journal is not None:
+            self.journal.check(key)
+
+    def may_hold(self, fence: Fence) -> bool:
+        """Whether the disk may have entries with `journal = "write"` that the fence covers."""
+        return self.journal is not None and self.journal.may_hold(fence)
+
+    # Waiting for it.
+
+    def when_durable(
+        self,
+        keys: Sequence[str],
+        done: MaybeDeferred[T],
+        timeout_ms: int,
+        with_errors: Callable[[T, dict[int, NotOnDisk]], T],
+        *,
+        is_handoff: bool = False,
+    ) -> MaybeDeferred[T]:
+        """Defers `done`, the result of a write of the keys, until those that await the disk are durable.
+
+        If the disk fails or is late, `with_errors` gets the result and an error for each such key's position.
+        A handoff waits for all journaled keys, because its sender then drops its entries.
+        """
+        journal = self.journal
+        if journal is None or not (journal.request_sync(keys) if is_handoff else journal.needs_sync(keys)):
+            return done
+        return journal.wait_durable(done, timeout_ms, partial(_failed, journal, keys, with_errors))
+
+    def wait_for_fences(self, fences: Sequence[Fence], timeout_ms: int) -> Deferred[str] | None:
+        """Waits for recorded fences to be journaled; the result is any disk error. None if not required."""
+        if self.journal is not None:
+            for fence in fences:
+                if (wait := self.journal.wait_for_fence(fence, timeout_ms)) is not None:
+                    return wait  # It covers all that has been recorded.
+        return None
+
+    def finish_handoff(self, timeout_ms: int) -> MaybeDeferred[str]:
+        """Makes drops and expirations durable, before the node counts as in sync. Returns any disk error."""
+        if self.intents is not None:
+            self.intents.on_compared()
+        if self.journal is None:
+            return ""
+        self.journal.record_time()
+        return self.journal.wait_durable("", timeout_ms, lambda _, failure: failure)
+
+    def sync(self) -> Future[str] | None:
+        """Requests a commit of the journal, if there is one. See `Journal.sync`."""
+        return None if self.journal is None else self.journal.sync()
+
+
+def _failed(
+    journal: Journal,
+    keys: Sequence[str],
+    with_errors: Callable[[T, dict[int, NotOnDisk]], T],
+    result: T,
+    failure: str,
+) -> T:
+    return with_errors(result, journal.errors(keys, failure))
