@@ -54,9 +54,9 @@ def cacheservice_cluster(cacheservice_settings: dict[str, Any]) -> Iterator[Loca
 @pytest.fixture
 def sync_cache(cacheservice_cluster: LocalCluster) -> Iterator[SyncClient]:
     """A SyncClient connected to the test's own empty cache. Its locks and queues end with the test."""
-    with _TidyClient(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS) as client:
-        client.locks = []
-        earlier = set(threading.enumerate())
+    client = _TidyClient(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS)
+    client.locks, earlier = [], set(threading.enumerate())
+    with client:
         yield client
         for lock in client.locks:
             if lock._claim is not None:

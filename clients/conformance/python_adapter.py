@@ -71,7 +71,7 @@ class Operations:
 
     async def copy(self, key: str, to: str, message: bool = False) -> None:
         view = self.cache.typed(Attempt) if message else self.cache
-        await view.set(to, (await view.lookup(key)).value)  # type: ignore[arg-type]
+        await view.set(to, (await view.lookup(key)).value)
 
     async def mistaken_set(self, key: str) -> None:
         try:

@@ -228,7 +228,8 @@ async def test_a_caller_that_goes_away_takes_nobody_with_it(cache: Client, backg
 async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
     connect: Connect, ending: str, also_waits: bool
 ) -> None:
-    cache, other, origin, session = await connect(), await connect(), Origin(a=b"1", b=b"2"), []
+    cache, other, origin = await connect(), await connect(), Origin(a=b"1", b=b"2")
+    session: list[str] = []
 
     async def load(_: list[str]) -> dict[str, bytes]:
         assert asyncio.current_task() is call  # SQLAlchemy's scoped sessions and AnyIO's scopes rely on it.
