@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -505,26 +506,37 @@ class ReadThrough:
     async def _run_loader(
         self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions
     ) -> dict[str, Any]:
+        """What a cancelled loader returns or raises all the same may be incomplete, so it is not stored."""
+        cancellations = _count_cancellations()
         try:
             unsaved, keys = self._unsaved.split([load.key for load in loads], self._values)
             async with asyncio.timeout(None) as scope:
                 self._tasks.loaders[scope] = loads
                 try:
-                    with running_loads(loads), _unless_cancelled():
+                    with running_loads(loads):
                         values = merged(await loader(keys) if keys else {}, unsaved)
                 finally:
                     del self._tasks.loaders[scope]
+            if scope.expired():
+                raise TimeoutError
         except Exception as error:
             if self._tasks.is_closed:
                 raise Unavailable("the client was closed") from None
+            if _count_cancellations() > cancellations and not _comes_from_group(error):
+                _abandon(loads)
+                raise asyncio.CancelledError from error
             fallback = await self.abort(loads, error)
             if fallback is None:
                 raise
             return fallback
         except BaseException:
-            for load in loads:
-                load.abandon()  # It does not wait for the node, which may hang.
+            _abandon(loads)
             raise
+        if _count_cancellations() > cancellations:
+            _abandon(loads)
+            if sys.version_info >= (3, 13):
+                raise asyncio.CancelledError
+            return {load.key: values.get(load.key) for load in loads}
         return await self.settle(loads, values, options)
 
     async def _refresh(self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions) -> None:
@@ -542,20 +554,20 @@ class ReadThrough:
         return task
 
 
-@contextmanager
-def _unless_cancelled() -> Iterator[None]:
-    """Raises CancelledError if the task was cancelled within the block, even if that went on or failed."""
+def _count_cancellations() -> int:
+    """Before Python 3.13, a TaskGroup whose child has failed also counts as a cancellation of its task."""
     task = asyncio.current_task()
-    assert task is not None
-    before = task.cancelling()
-    try:
-        yield
-    except Exception as error:
-        if task.cancelling() > before:
-            raise asyncio.CancelledError from error
-        raise
-    if task.cancelling() > before:
-        raise asyncio.CancelledError
+    return task.cancelling() if task else 0
+
+
+def _comes_from_group(error: BaseException | None) -> bool:
+    """Whether the error is an exception group, or was raised while one was handled."""
+    return error is not None and (isinstance(error, ExceptionGroup) or _comes_from_group(error.__context__))
+
+
+def _abandon(loads: Iterable[Load]) -> None:
+    for load in loads:
+        load.abandon()  # It does not wait for the node, which may hang.
 
 
 def _decode(values: Values[Any], key: str, data: bytes | None) -> Any:

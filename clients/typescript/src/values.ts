@@ -54,6 +54,20 @@ export function json<T = unknown>(validate: (value: unknown) => T = (value) => v
 export interface MessageType<T> {
   encode(message: T): { finish(): Uint8Array };
   decode(data: Uint8Array): T;
+  /** Returns what is wrong with a message. Only protobuf.js has it. */
+  verify?(message: object): string | null;
+}
+
+/** These encoders drop fields that they do not know, and cut integers to their field's size, without an error. */
+function checkKept(given: unknown, decoded: any, path: string): void {
+  if (given === undefined || given === null || isUint8Array(given)) return;
+  if (decoded === undefined) throw new TypeError(`${path} is no field`);
+  if (typeof given === "object") {
+    if (typeof decoded !== "object" || decoded === null) return;
+    for (const [name, field] of Object.entries(given)) checkKept(field, decoded[name], `${path}.${name}`);
+  } else if (Number.isInteger(given) && Number(decoded) !== given && Number(decoded) !== Math.fround(given as number)) {
+    throw new TypeError(`${path} would change from ${given} to ${decoded}`);
+  }
 }
 
 /** Stores messages in protobuf's binary format. Takes a schema of protobuf-es, or a type of ts-proto or protobuf.js. */
@@ -63,7 +77,14 @@ export function protobuf(type: DescMessage | MessageType<any>): Codec<any> {
   if (typeof (type as MessageType<unknown>)?.decode === "function") {
     const coder = type as MessageType<unknown>;
     return {
-      encode: (message) => Buffer.from(coder.encode(message).finish()),
+      encode(message) {
+        if (typeof message !== "object" || !message || Array.isArray(message)) throw new TypeError("it is no message");
+        const problem = coder.verify?.(message);
+        if (problem) throw new TypeError(problem);
+        const data = Buffer.from(coder.encode(message).finish());
+        checkKept(message, coder.decode(data), "message");
+        return data;
+      },
       decode: (data) => coder.decode(Buffer.from(data)),
     };
   }

@@ -110,6 +110,15 @@ test("messages of protobuf-es have a codec", async () => {
   expect((await times.get(key))?.seconds).toBe(2n ** 60n + 1n);
 });
 
+test("a message that its encoder would change is refused", async () => {
+  const requests = connect().typed(protobuf(GetRequest));
+  const request = GetRequest.create({ key: "k" });
+  await requests.set(key, request);
+  expect(await requests.get(key)).toEqual(request);
+  await expect(requests.set(key, { ...request, user_name: "ada" } as GetRequest)).rejects.toThrow("user_name is no field");
+  await expect(requests.set(key, [request] as never)).rejects.toThrow("no message");
+});
+
 test("a loaded value that is too large is returned, and reported", async () => {
   const onError = vi.fn();
   expect(await connect({ onError, maxValueBytes: 3 }).getOrLoad(key, () => "long")).toBe("long");

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -249,11 +250,43 @@ async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
     call = asyncio.create_task(cache.get_or_load_many(["a", "b"][: 1 + also_waits], load))
     await until(lambda: bool(session))
     call.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await call
+    if ending == "value" and sys.version_info < (3, 13):  # It looks like a TaskGroup's handled error.
+        origin.may_go_on.set()
+        assert (await call)["a"] == b"late"
+    else:
+        with pytest.raises(asyncio.CancelledError):
+            await call
     assert session == ["used", "returned"]
     origin.may_go_on.set()
     assert [await other.get_or_load("a", origin.load), await elsewhere] == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("ending", ["group", "other error", "value"])
+async def test_a_task_group_that_fails_in_a_loader_does_not_cancel_the_call(
+    connect: Connect, ending: str
+) -> None:
+    cache = await connect()
+
+    async def query() -> None:
+        raise OSError("the database is down")
+
+    async def load() -> bytes:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(query())
+        except ExceptionGroup:
+            if ending == "group":
+                raise
+            if ending == "other error":
+                raise LookupError from None
+        return b"default"
+
+    call = asyncio.create_task(cache.get_or_load("a", lambda *_: load()))
+    if ending == "value":
+        assert await call == b"default"
+    else:
+        with pytest.raises(ExceptionGroup if ending == "group" else LookupError):
+            await call
 
 
 async def test_a_client_that_is_closed_gives_its_leases_back(
