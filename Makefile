@@ -26,13 +26,15 @@ marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
 .PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults accidents fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
 
-help: ## Show this list
+# Lists the targets whose comment begins with ##.
+help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@echo "CONTRIBUTING.md describes the other targets."
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for their status page
 	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT)
-demo-fresh: $(VENV)/benchmark ## Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
+demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
 test-all: test test-rest ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 for longer runs)
@@ -45,22 +47,22 @@ test-rest: $(VENV)/dev .venv-proto/done .tools/done
 prepare:
 	PYTEST_ADDOPTS=--collect-only $(MAKE) --keep-going compiled newest > /dev/null
 
-unit: $(VENV)/test ## Run the fast tests
+unit: $(VENV)/test # Run the fast tests
 	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
-newest: ## Run the fast tests on Python 3.15 (needs micromamba)
+newest: # Run the fast tests on Python 3.15 (needs micromamba)
 	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
 	$(MAKE) unit REPORT=$@ VENV=build/venv-newest PYTHON=build/python/bin/python
-compiled: $(BUILD)/made .tools/done ## Compile the hot path (needs a C compiler), and run its fast and slow tests
+compiled: $(BUILD)/made .tools/done # Compile the hot path (needs a C compiler), and run its fast and slow tests
 	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 $(if $(SOAK),--dist loadgroup) -m "not simulation" $(COMPILED_TESTS)
-models: $(VENV)/dev ## Run the model checker and the slow simulations
+models: $(VENV)/dev # Run the model checker and the slow simulations
 	EXAMPLES=full $(PYTEST) 0 -m "(slow or hypothesis) and not simulation" --timeout 1500 $(MODEL_TESTS)
-slow: $(VENV)/dev .venv-proto/done .tools/done ## Run the other slow tests, and the end-to-end tests
+slow: $(VENV)/dev .venv-proto/done .tools/done # Run the other slow tests, and the end-to-end tests
 	EXAMPLES=full $(PYTEST) 4 -m "(slow or hypothesis or e2e) and not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
-network: $(VENV)/dev .tools/done ## Run the tests with network faults and pods (needs root)
+network: $(VENV)/dev .tools/done # Run the tests with network faults and pods (needs root)
 	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
-alone: $(VENV)/dev .tools/done ## Run the tests that need an otherwise idle machine (needs root)
+alone: $(VENV)/dev .tools/done # Run the tests that need an otherwise idle machine (needs root)
 	$(PYTEST) 0 -m alone $(call marked,alone)
-simulate: $(VENV)/test ## Run 1,000 simulated clusters with faults (half an hour; SEEDS=500 for 2,500)
+simulate: $(VENV)/test # Run 1,000 simulated clusters with faults (half an hour; SEEDS=500 for 2,500)
 	SEEDS=$(or $(SEEDS),200) $(PYTEST) 2 -m simulation --timeout 1200 tests/simulation
 faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (an hour; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults $(SCENARIOS) $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) \
@@ -68,43 +70,43 @@ faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of rea
 accidents: $(VENV)/test ## Measure outages and lost entries of real nodes in accidents (ten minutes; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults.accidents $(SCENARIOS) $(JOBS:%=--jobs %) \
 	    $(if $(REDIS),--redis $(if $(filter only,$(REDIS)),only,beside)) $(if $(EXPLAIN),--explain)
-fuzz: $(VENV)/test ## Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
+fuzz: $(VENV)/test # Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
 	$(PIP) atheris==3.0.0 && $(BIN)/python -m tests.fuzz $(or $(SECONDS),600)
-lint: $(VENV)/test ## Check style and the proto files
+lint: $(VENV)/test # Check style and the proto files
 	$(BIN)/ruff check && $(BIN)/ruff format --check && $(BIN)/buf lint
-types: $(VENV)/dev ## Check types
+types: $(VENV)/dev # Check types
 	$(BIN)/mypy
-arch: $(VENV)/test ## Check which part imports which
+arch: $(VENV)/test # Check which part imports which
 	$(BIN)/lint-imports
-breaking: $(VENV)/test ## Check that the proto files stay compatible with those on main
+breaking: $(VENV)/test # Check that the proto files stay compatible with those on main
 	$(BIN)/buf breaking --against '.git#branch=main'
-scan: .tools/done ## Check the manifests and the Helm chart against Checkov's policies
+scan: .tools/done # Check the manifests and the Helm chart against Checkov's policies
 	PYTHON=$(PYTHON) deploy/scan.sh
 bench: $(if $(NAME),$(VENV)/benchmark build/compiled/made .venv-proto/done .tools/done) ## Measure the compiled build: NAME=peers ARGS=--help; without NAME, list the benchmarks
 	@$(if $(NAME),cd build/compiled && ../../$(BIN)/python,$(PYTHON)) -m benchmarks $(NAME) $(ARGS)
 
-docs: $(VENV)/docs ## Build the documentation site in build/site; fails on a broken link
+docs: $(VENV)/docs # Build the documentation site in build/site; fails on a broken link
 	$(MKDOCS) build --strict $(SITE:%=--site-dir %)
 docs-serve: $(VENV)/docs ## Show the documentation site at http://127.0.0.1:8000
 	$(MKDOCS) serve
 proto: .venv-proto/done ## Generate the stubs in cacheservice/v1 from proto/
 	.venv-proto/bin/python tests/generate_stubs.py cacheservice/v1
-proto-go: .venv-proto/done .tools/done ## Generate the stubs in clients/go/v1 from proto/
+proto-go: .venv-proto/done .tools/done # Generate the stubs in clients/go/v1 from proto/
 	clients/go/generate.sh
-proto-typescript: $(VENV)/test ## Generate the stubs in clients/typescript/src/generated from proto/
+proto-typescript: $(VENV)/test # Generate the stubs in clients/typescript/src/generated from proto/
 	cd clients/typescript && npm ci --ignore-scripts && PATH="$(CURDIR)/$(BIN):$$PATH" npm run generate
-settings: $(VENV)/dev ## Generate the table in docs/reference/settings.md and the schema of the chart's values
+settings: $(VENV)/dev # Generate the table in docs/reference/settings.md and the schema of the chart's values
 	$(BIN)/python -m tests.write_settings
-redis-commands: $(VENV)/dev ## Generate the tables in docs/reference/redis-commands.md
+redis-commands: $(VENV)/dev # Generate the tables in docs/reference/redis-commands.md
 	$(BIN)/python -m tests.write_redis_commands
-lock: $(VENV)/dev ## Update the versions and hashes that the image installs
+lock: $(VENV)/dev # Update the versions and hashes that the image installs
 	{ head -1 deploy/image/requirements.txt; $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
 	    --no-header --no-emit-index-url --extra server --extra import --extra lua --extra postgres pyproject.toml; } > build-requirements.txt
 	mv build-requirements.txt deploy/image/requirements.txt
-wheels: $(VENV)/made ## Build compiled wheels for this machine's processor (on Linux needs Docker or Podman)
+wheels: $(VENV)/made # Build compiled wheels for this machine's processor (on Linux needs Docker or Podman)
 	$(PIP) cibuildwheel==4.4.0
 	$(BIN)/cibuildwheel --output-dir build/wheels
-tools: .tools/done ## Install programs for the end-to-end tests (needs micromamba and Go)
+tools: .tools/done # Install programs for the end-to-end tests (needs micromamba and Go)
 clean: ## Remove everything that these targets have made
 	rm -rf .venv .venv-proto .tools build .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
 
