@@ -97,6 +97,10 @@ settings: $(VENV)/dev ## Generate the table in docs/reference/settings.md and th
 	$(BIN)/python -m tests.write_settings
 redis-commands: $(VENV)/dev ## Generate the tables in docs/reference/redis-commands.md
 	$(BIN)/python -m tests.write_redis_commands
+# Generates cacheservice/client/sync/generated.py from the async methods.
+.PHONY: sync-client
+sync-client: $(VENV)/test
+	$(BIN)/python -m tests.write_sync_client
 lock: $(VENV)/dev ## Update the versions and hashes that the image installs
 	{ head -1 deploy/image/requirements.txt; $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
 	    --no-header --no-emit-index-url --extra server --extra import --extra lua --extra postgres pyproject.toml; } > build-requirements.txt

@@ -13,7 +13,7 @@ from cacheservice.client.locks import Lock
 from cacheservice.client.near_cache.store import NearCache
 from cacheservice.client.scan import Scan, SyncScan
 from cacheservice.client.sync.client import SyncClient
-from cacheservice.client.sync.collections import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList
+from cacheservice.client.sync.generated import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.topics import Subscription, TopicGap, TopicMessage

@@ -106,10 +106,12 @@ class Hash(Collection[Value]):
         return Incremented(*state_of(response), response.value)
 
     async def remove(self, *names: str, **options: Unpack[WriteOptions]) -> MembersWrite:
+        """Removes fields."""
         request = pb.HashRemoveRequest(key=self.key, names=checked_texts("names", names, "name"))
         return removed_by(await self._write(request, options))
 
     async def size(self) -> int:
+        """Returns the number of fields."""
         return int((await self._get((_ANY_NAME,))).size)
 
     def _set_request(self, fields: Mapping[str, Value], argument: str = "fields") -> pb.HashSetRequest:

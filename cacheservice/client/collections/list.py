@@ -111,6 +111,7 @@ class ValueList(Collection[Value]):
         return self._elements(request, await self._read_or_load(request, loader, self._push_request, options))
 
     async def size(self) -> int:
+        """Returns the number of elements."""
         return int((await self._read(self._positions(0, 1))).size)
 
     def _push_request(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:

@@ -42,13 +42,16 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         self._members = Members(key, member)
 
     async def add(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
+        """Adds members."""
         return added_by(await self._write(self._add_request(members), options))
 
     async def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
+        """Removes members."""
         request = pb.SetRemoveRequest(key=self.key, members=self._members.texts(members))
         return removed_by(await self._write(request, options))
 
     async def contains(self, member: Member) -> bool:
+        """Whether the member is in the set."""
         request = pb.SetContainsRequest(key=self.key, members=(self._members.text(member),))
         return bool((await self._read(request)).found[0])
 
@@ -104,6 +107,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         return await self._combined(keys, pb.SET_COMBINATION_ALL)
 
     async def size(self) -> int:
+        """Returns the number of members."""
         return int((await self._page(limit=1)).size)
 
     def _check_several(self, name: str, members: Iterable[Member]) -> None:

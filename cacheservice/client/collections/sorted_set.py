@@ -113,6 +113,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         return Incremented(*state_of(response), response.score)
 
     async def remove(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
+        """Removes members."""
         names = pb.Names(names=self._members.texts(members))
         request = pb.SortedSetRemoveRequest(key=self.key, members=names)
         return removed_by(await self._write(request, options))
@@ -234,6 +235,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         return int((await self._read(request)).matching)
 
     async def size(self) -> int:
+        """Returns the number of members."""
         return int((await self._read(self._ranks(0, 1, highest_first=False))).size)
 
     async def _near_cached_entries(

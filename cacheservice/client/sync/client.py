@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from weakref import WeakMethod, finalize
 
 from cacheservice.certificates import Tls
@@ -33,14 +33,15 @@ from cacheservice.client.scan import SyncScan
 from cacheservice.client.sync import forking
 from cacheservice.client.sync import read_through as sync_read_through
 from cacheservice.client.sync.background import AwaitedCall, Background, Interrupted, ThreadCall
-from cacheservice.client.sync.collections import (
-    BlockingCalls,
+from cacheservice.client.sync.collections import BlockingCalls
+from cacheservice.client.sync.commands import BlockingCommands
+from cacheservice.client.sync.generated import (
+    SyncCommands,
     SyncHash,
     SyncSortedSet,
     SyncUnsortedSet,
     SyncValueList,
 )
-from cacheservice.client.sync.commands import BlockingCommands
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.nodes import run_to_completion
 from cacheservice.client.sync.topics import SyncSubscription
@@ -53,24 +54,23 @@ from cacheservice.client.values.arguments import (
     checked_wait,
 )
 from cacheservice.client.values.codecs import Codec, Value
-from cacheservice.client.values.keys import checked_key, checked_keys, distinct
-from cacheservice.client.values.results import Invalidated, Lookup, RateLimitResult, SetResult, Warmed
+from cacheservice.client.values.keys import checked_key, checked_keys
+from cacheservice.client.values.results import Warmed
 from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, DeadlineExceeded
+from cacheservice.errors import DeadlineExceeded
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from cacheservice.client.sql import Result, Table, TableOptions
 
-Default = TypeVar("Default")
 T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
 
-class SyncClient(Generic[Value]):
+class SyncClient(SyncCommands[Value]):
     """Blocking client of a cache cluster. It has the options and methods of Client, without await.
 
         with SyncClient("localhost:7700") as cache:
@@ -182,99 +182,6 @@ class SyncClient(Generic[Value]):
         """Wraps `work` so that it receives the background thread's Client with this view's codec."""
         values = self._values
         return lambda cache: work(cache._view(values))
-
-    @overload
-    def get(self, key: str, *, read_preference: ReadPreference | None = None) -> Value | None: ...
-    @overload
-    def get(
-        self, key: str, default: Default, *, read_preference: ReadPreference | None = None
-    ) -> Value | Default: ...
-    def get(
-        self, key: str, default: Default | None = None, *, read_preference: ReadPreference | None = None
-    ) -> Value | Default | None:
-        """Returns the value, fresh or stale, or `default` if there is none."""
-        return self._command(lambda cache: cache.get(key, default, read_preference=read_preference))
-
-    def lookup(self, key: str, *, read_preference: ReadPreference | None = None) -> Lookup[Value]:
-        """Returns the value with its metadata, such as its version and its remaining time to live."""
-        return self._command(lambda cache: cache.lookup(key, read_preference=read_preference))
-
-    @overload
-    def get_many(
-        self,
-        keys: Iterable[str],
-        *,
-        read_preference: ReadPreference | None = None,
-        return_errors: Literal[False] = False,
-    ) -> dict[str, Value]: ...
-    @overload
-    def get_many(
-        self,
-        keys: Iterable[str],
-        *,
-        read_preference: ReadPreference | None = None,
-        return_errors: Literal[True],
-    ) -> dict[str, Value | CacheServiceError]: ...
-    def get_many(self, keys: Iterable[str], **options: Any) -> Any:
-        """Returns the values of the keys that have one. `Client.get_many` explains what happens on errors."""
-        wanted = distinct(keys)
-        return self._command(lambda cache: cache.get_many(wanted, **options))
-
-    def set(
-        self,
-        key: str,
-        value: Value,
-        ttl: Duration = 0,
-        *,
-        stale: Duration = 0,
-        if_absent: bool = False,
-        if_present: bool = False,
-        if_version: int | None = None,
-        tags: Iterable[str] = (),
-        min_replicas: int = 0,
-    ) -> SetResult:
-        """Writes the value. It expires after `ttl` seconds. See `Client.set` for the other options."""
-        return self._command(
-            lambda cache: cache.set(
-                key,
-                value,
-                ttl,
-                stale=stale,
-                if_absent=if_absent,
-                if_present=if_present,
-                if_version=if_version,
-                tags=tags,
-                min_replicas=min_replicas,
-            )
-        )
-
-    @overload
-    def set_many(
-        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: Literal[False] = False
-    ) -> None: ...
-    @overload
-    def set_many(
-        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: Literal[True]
-    ) -> dict[str, SetResult | CacheServiceError]: ...
-    def set_many(self, values: Mapping[str, Value], ttl: Duration = 0, **options: Any) -> Any:
-        """Writes the values. Tries all of them, while there is time, before it raises the first error."""
-        contents = dict(values)
-        return self._command(lambda cache: cache.set_many(contents, ttl, **options))
-
-    def delete(self, key: str, *, if_version: int | None = None) -> bool:
-        """Deletes the entry, with `if_version` only that version of it. Returns whether one was deleted."""
-        return self._command(lambda cache: cache.delete(key, if_version=if_version))
-
-    @overload
-    def delete_many(self, keys: Iterable[str], *, return_errors: Literal[False] = False) -> int: ...
-    @overload
-    def delete_many(
-        self, keys: Iterable[str], *, return_errors: Literal[True]
-    ) -> dict[str, bool | CacheServiceError]: ...
-    def delete_many(self, keys: Iterable[str], **options: Any) -> Any:
-        """Deletes the entries and returns how many there were. Handles errors like `set_many`."""
-        unique_keys = distinct(keys)
-        return self._command(lambda cache: cache.delete_many(unique_keys, **options))
 
     def get_or_load(
         self,
@@ -435,43 +342,6 @@ class SyncClient(Generic[Value]):
         )
         return self._unsaved.add(SyncWriteBehind(access, writer, max_pending, max_batch, wait), self._values)
 
-    def touch(self, key: str, ttl: Duration) -> bool:
-        """Sets the entry to expire `ttl` seconds from now. Returns whether the entry exists."""
-        return self._command(lambda cache: cache.touch(key, ttl))
-
-    @overload
-    def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
-    @overload
-    def incr(self, key: str, delta: int = 1, *, if_present: bool) -> int | None: ...
-    def incr(
-        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
-    ) -> int | None:
-        """Adds `delta` to a counter and returns the result. See `Client.incr` for the options."""
-        options: dict[str, Any] = {"initial": initial, "ttl": ttl, "if_present": if_present}
-        total: int | None = self._command(lambda cache: cache.incr(key, delta, **options))
-        return total
-
-    def invalidate_tag(self, tag: str, *more: str, over: Duration = None) -> Invalidated:
-        """Removes all entries with any of up to 1,000 tags, on all nodes; see `Client.invalidate_tag`."""
-        return self._invalidate(lambda cache: cache.invalidate_tag(tag, *more, over=over))
-
-    def invalidate_prefix(self, prefix: str, *, over: Duration = None) -> Invalidated:
-        """Removes all entries whose key starts with `prefix`, on all nodes; gradually with `over`."""
-        return self._invalidate(lambda cache: cache.invalidate_prefix(prefix, over=over))
-
-    def flush_all(self, *, over: Duration = None) -> Invalidated:
-        """Removes every entry of the cluster, for tests; see `Client.flush_all`."""
-        return self._invalidate(lambda cache: cache.flush_all(over=over))
-
-    def _invalidate(
-        self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
-    ) -> T:
-        try:
-            return self._command(work)
-        finally:
-            if self._commands._failed_invalidations:
-                self._begin(ThreadCall(lambda _: asyncio.sleep(0)))  # Any call starts the repeats.
-
     def scan(self, prefix: str = "", *, values: bool = False) -> SyncScan[Value]:
         """Iterates over the entries whose key starts with `prefix`; with their values if `values`."""
         return SyncScan(
@@ -531,12 +401,6 @@ class SyncClient(Generic[Value]):
         with self._telemetry.span("sql"), Session(self.table, tables) as session:
             return session.run(query, parameters)
 
-    def rate_limit(
-        self, key: str, limit: int, period: Duration, *, burst: int | None = None, cost: int = 1
-    ) -> RateLimitResult:
-        """Allows `limit` requests per `period` seconds, and `burst` at once; see `Client.rate_limit`."""
-        return self._command(lambda cache: cache.rate_limit(key, limit, period, burst=burst, cost=cost))
-
     def lock(
         self,
         name: str,
@@ -547,10 +411,6 @@ class SyncClient(Generic[Value]):
     ) -> SyncLock:
         """Returns a distributed lock on the key `name`, for a `with` statement; see `Client.lock`."""
         return SyncLock(self._command, self._run, name, ttl, wait, on_lost)
-
-    def publish(self, topic: str, value: Value) -> int:
-        """Sends a message to the topic's subscribers, and returns their number."""
-        return self._command(lambda cache: cache.publish(topic, value))
 
     def subscribe(self, topic: str, *, timeout: Duration = None) -> SyncSubscription[Value]:
         """Subscribes to a topic; see `Client.subscribe`. `close` ends an iteration in another thread."""
@@ -629,6 +489,15 @@ class SyncClient(Generic[Value]):
     ) -> T:
         """Runs a coroutine that awaits nothing but the methods of Commands, normally in this thread."""
         return self._run(work) if self._needs_background() else run_to_completion(work(self._commands))
+
+    def _invalidate(
+        self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
+    ) -> T:
+        try:
+            return self._command(work)
+        finally:
+            if self._commands._failed_invalidations:
+                self._begin(ThreadCall(lambda _: asyncio.sleep(0)))  # Any call starts the repeats.
 
     def _run(self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
         while True:

@@ -15,17 +15,7 @@ from uuid import UUID
 import pytest
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.client.collections.hash import Hash
-from cacheservice.client.collections.list import ValueList
-from cacheservice.client.collections.set import UnsortedSet
-from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.commands import MAX_ON_STREAM
-from cacheservice.client.sync.collections import (
-    SyncHash,
-    SyncSortedSet,
-    SyncUnsortedSet,
-    SyncValueList,
-)
 from cacheservice.errors import (
     CollectionTooLarge,
     CounterOverflow,
@@ -415,31 +405,6 @@ async def test_waits_have_a_limit(clients: Clients) -> None:
         await other("list", "l").get_or_load(clients.loader(lambda _: ["b"]), wait=0.01)
     may_end.set()
     assert await loading == ["a"]
-
-
-@pytest.mark.parametrize(
-    ("asynchronous", "blocking"),
-    [
-        (SortedSet, SyncSortedSet),
-        (Hash, SyncHash),
-        (ValueList, SyncValueList),
-        (UnsortedSet, SyncUnsortedSet),
-    ],
-)
-def test_both_clients_have_the_same_methods(asynchronous: type[Any], blocking: type[Any]) -> None:
-    """With the same parameters."""
-
-    def methods(kind: type[Any]) -> dict[str, list[tuple[str, Any, Any]]]:
-        own = {name: method for name, method in vars(kind).items() if inspect.isfunction(method)}
-        return {
-            name: [
-                (each.name, each.kind, each.default) for each in inspect.signature(method).parameters.values()
-            ]
-            for name, method in own.items()
-            if not name.startswith("_")
-        }
-
-    assert methods(asynchronous) == methods(blocking)
 
 
 @pytest.mark.parametrize("name", ["sorted_set", "hash", "list", "unsorted_set"])

@@ -1,0 +1,7 @@
+from __future__ import annotations
+
+from tests.write_sync_client import FILE, source
+
+
+def test_the_blocking_methods_follow_the_async_ones() -> None:
+    assert FILE.read_text() == source(), "run `make sync-client`"
