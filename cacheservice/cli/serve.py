@@ -28,7 +28,7 @@ from cacheservice.server.config import (
     MIN_MEMORY,
     SIZES,
     TABLES,
-    LoadSettings,
+    InheritedSettings,
     MiB,
     Settings,
     default_of,
@@ -123,7 +123,7 @@ def _flags() -> inspect.Signature:
     """Creates a text flag for each setting. `Settings` parses and checks the values, and refuses --host."""
     options = {
         name: _option(name)
-        for name in sorted(Settings.model_fields, key=lambda name: name in LoadSettings.model_fields)
+        for name in sorted(Settings.model_fields, key=lambda name: name in InheritedSettings.model_fields)
         if name not in TABLES
     }
     options["host"] = typer.Option("--host", hidden=True)

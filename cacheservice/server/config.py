@@ -109,11 +109,32 @@ Compressing = Literal["off", "dictionary"]
 RegionMode = Literal["local", "invalidate", "copy"]
 
 
-class LoadSettings(BaseModel):
-    """Settings for read-through loading: leases, stale values, early refresh and negative caching."""
+class InheritedSettings(BaseModel):
+    """The settings of the top level that a namespace can override."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
+    policy: Policy = "lru"
+    """Eviction policy: lru, lfu, fifo, s3fifo, or adaptive, which is hardly ever worse than lru and usually
+    the best of them."""
+    compression: Compressing = "off"
+    """In-memory compression. With dictionary, values of 64 bytes to 16 KiB are compressed with a dictionary
+    trained for each namespace, if that saves at least a quarter. Reads and writes then take more CPU time."""
+    consistency: Consistency = "default"
+    """With strict, all operations on a key are linearizable, nodes without a majority refuse them, and writes
+    are refused instead of evicting entries. Needs three failure domains. With a data_dir, implies journal
+    write. Must be the same on all nodes."""
+    journal: Journaling = "none"
+    """When a write becomes durable on the nodes that hold it: with write, before it is acknowledged; with
+    second, within a second; with none, at the next snapshot. Needs a data_dir."""
+    default_ttl_seconds: Seconds = 0
+    """Time to live of entries written without one; 0 for no expiry."""
+    max_ttl_seconds: Seconds = 0
+    """Maximum time to live. Longer ones, and entries without expiry, are shortened to it; 0 for no maximum.
+    """
+    ttl_jitter: Jitter = 0
+    """Maximum fraction by which an entry's time to live is shortened at random, so that entries written
+    together do not expire together."""
     stale_seconds: Seconds = 0
     """How long after its expiry an entry is still served as stale while one caller refreshes it. Applies to
     entries written without stale_seconds."""
@@ -132,7 +153,7 @@ class LoadSettings(BaseModel):
     """How long loads of a key are paused after two failures in a row."""
     max_loads_per_second: Annotated[float, Field(ge=0, le=1_000_000, allow_inf_nan=False)] = 0
     """Maximum number of loads that may start per second, in the whole cluster. Further loads wait; 0 for no
-    limit."""
+    limit. Each namespace with settings of its own counts separately, and all others count together."""
     redis_load_wait_seconds: Annotated[float, Field(ge=0, le=60, allow_inf_nan=False)] = 0
     """Stampede protection for Redis clients: how long a GET that misses waits for the SET of the caller that
     missed first. 0.5 suits most programs; 0 disables this."""
@@ -157,49 +178,29 @@ class LoadSettings(BaseModel):
         return parsed
 
 
-class NamespaceSettings(LoadSettings):
-    """Settings for the keys of one namespace: the part of a key before its first ":"."""
+class NamespaceSettings(InheritedSettings):
+    """Settings for the keys of one namespace: the part of a key before its first ":".
+
+    `Settings.namespaces` has them as they were given. `Settings.namespace` adds the inherited ones.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    default_ttl_seconds: Seconds = 0
-    """Time to live of entries written without one; 0 for no expiry."""
-    max_ttl_seconds: Seconds = 0
-    """Maximum time to live. Longer ones, and entries without expiry, are shortened to it; 0 for no maximum.
-    """
-    ttl_jitter: Jitter = 0
-    """Maximum fraction by which an entry's time to live is shortened at random."""
     share: Annotated[float, Field(ge=0, le=MAX_SHARES, allow_inf_nan=False)] = 0
     """Fraction of max_memory that is reserved for the namespace, and is also its limit; 0 for none. A
     namespace whose consistency is not the node's always has a share, by default 0.1."""
-    policy: Policy | None = None
-    """Eviction policy for the namespace's share; by default that of the node."""
-
-    consistency: Consistency | None = None
-    """Whether the namespace is linearizable and never evicts; by default as for the rest of the node."""
     replication: Replication | None = None
     """Deprecated and ignored: every write waits for its replicas."""
-    journal: Journaling | None = None
-    """When writes are on the disk; by default as for the rest of the node."""
-    compression: Compressing | None = None
-    """How values are kept in memory; by default as for the rest of the node."""
     regions: RegionMode = "local"
     """What a write does in the other regions: nothing, remove the key, or store the value."""
 
     @model_validator(mode="after")
     def _check_consistency(self) -> NamespaceSettings:
-        _check_ttls(self.default_ttl_seconds, self.max_ttl_seconds)
         if 0 < self.share < MIN_SHARE:
             raise ValueError(f"share must be 0 or at least {MIN_SHARE:g}, got {self.share:g}")
-        if self.policy and not self.share:
+        if "policy" in self.model_fields_set and not self.share:
             raise ValueError("a namespace with a policy of its own needs a share")
         return self
-
-
-def _check_ttls(default_ttl_seconds: float, max_ttl_seconds: float) -> None:
-    if 0 < max_ttl_seconds < default_ttl_seconds:
-        bound = f"at most max_ttl_seconds ({max_ttl_seconds:g})"
-        raise ValueError(f"default_ttl_seconds ({default_ttl_seconds:g}) must be {bound}")
 
 
 class RegionSettings(BaseModel):
@@ -236,7 +237,7 @@ class RegionSettings(BaseModel):
         return Certificates(tls, "tls_")
 
 
-class Settings(LoadSettings, BaseSettings):
+class Settings(InheritedSettings, BaseSettings):
     """All settings of one node, validated and immutable."""
 
     model_config = SettingsConfigDict(
@@ -314,16 +315,6 @@ class Settings(LoadSettings, BaseSettings):
     at least 64MiB."""
     max_connection_memory: Annotated[Size, Field(ge=MIN_MEMORY // 4)] | None = None
     """Maximum part of max_buffer_memory that one connection may use; by default half of it."""
-    policy: Policy = "lru"
-    """Eviction policy: lru, lfu, fifo, s3fifo, or adaptive, which is hardly ever worse than lru and usually
-    the best of them."""
-    compression: Compressing = "off"
-    """In-memory compression. With dictionary, values of 64 bytes to 16 KiB are compressed with a dictionary
-    trained for each namespace, if that saves at least a quarter. Reads and writes then take more CPU time."""
-    consistency: Consistency = "default"
-    """With strict, all operations on a key are linearizable, nodes without a majority refuse them, and writes
-    are refused instead of evicting entries. Needs three failure domains. With a data_dir, implies journal
-    write. Must be the same on all nodes."""
     replication_factor: Annotated[int, Field(ge=1, le=5)] = 2
     """Number of nodes that hold each entry. While nodes have different values, as during a rolling update,
     the highest one applies."""
@@ -386,9 +377,6 @@ class Settings(LoadSettings, BaseSettings):
     snapshot_seconds: Seconds = 300
     """Interval between snapshots of a node with a data_dir. A node also writes a final snapshot when it
     stops. With 0 it writes only the final one, and deletes it before serving again."""
-    journal: Journaling = "none"
-    """When a write becomes durable on the nodes that hold it: with write, before it is acknowledged; with
-    second, within a second; with none, at the next snapshot. Needs a data_dir."""
     restore_after_crash: bool = False
     """Whether to restore entries without journal = write even if the write-intent log is lost, as after a
     power cut, or a node does not return with its disk. Replaced and deleted values may then return."""
@@ -408,19 +396,10 @@ class Settings(LoadSettings, BaseSettings):
     snapshot_share: Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)] = 0.8
     """Maximum fraction of the volume that a node's snapshots may use. If snapshots_kept of them do not fit,
     the oldest are deleted, but never the newest."""
-    default_ttl_seconds: Seconds = 0
-    """Time to live of entries written without one; 0 for no expiry. Applies to namespaces without settings of
-    their own."""
-    max_ttl_seconds: Seconds = 0
-    """Maximum time to live. Longer ones, and entries without expiry, are shortened to it; 0 for no maximum.
-    Applies to namespaces without settings of their own."""
-    ttl_jitter: Jitter = 0
-    """Maximum fraction by which an entry's time to live is shortened at random, so that entries written
-    together do not expire together. Applies to namespaces without settings of their own."""
     namespaces: dict[str, NamespaceSettings] = {}
     """Settings of individual namespaces: [namespaces.NAME] in the TOML file, JSON in the environment.
-    Settings that a namespace leaves out have their defaults, not the node's values, except for policy,
-    consistency, replication, journal and compression."""
+    A namespace can have share, regions, and the settings from policy to settle_seconds. It inherits every
+    setting that it leaves out from the top level."""
     region: Name = Field("", validate_default=False)
     """Name of this cluster's region, by which the other regions know it."""
     regions: dict[Name, RegionSettings] = {}
@@ -428,7 +407,7 @@ class Settings(LoadSettings, BaseSettings):
     address, and for TLS tls_ca, tls_cert, tls_key, tls_server_name and token_file."""
     regions_default: RegionMode = "local"
     """What a write does in the other regions: nothing (local), remove the key (invalidate), or store the
-    value (copy). Applies to namespaces without settings of their own; the others have the setting regions."""
+    value (copy). A namespace overrides it with its setting regions."""
     region_queue_bytes: Annotated[Size, Field(ge=4 * MiB)] = ByteSize(40 * MiB)
     """Memory in each worker for the keys whose changes other regions still lack. Beyond it, those regions
     later compare or remove whole namespaces. It includes recently sent keys and the copies of other nodes'
@@ -464,13 +443,12 @@ class Settings(LoadSettings, BaseSettings):
     def _check_consistency(self) -> Settings:
         _check_advertise(self)
         _check_ordinal(self)
-        _check_ttls(self.default_ttl_seconds, self.max_ttl_seconds)
+        _check_ttls(self)
         if self.workers > 1:
             _check_workers(self)
         if any(not name or ":" in name for name in self.namespaces):
             raise ValueError("the names of namespaces must not be empty or contain ':'")
         _check_strict(self)
-        _check_settling(self)
         _check_journal(self)
         _check_transport(self)
         _check_regions(self)
@@ -501,10 +479,20 @@ class Settings(LoadSettings, BaseSettings):
             _check_plaintext(self)
         return self
 
+    def namespace(self, name: str = "") -> NamespaceSettings:
+        """Returns the settings that apply to a namespace: its own, and for the rest those of the top level.
+
+        "" stands for all namespaces without settings of their own.
+        """
+        values = {each: getattr(self, each) for each in InheritedSettings.model_fields}
+        values["regions"] = self.regions_default
+        if name in self.namespaces:
+            values |= self.namespaces[name].model_dump(exclude_unset=True)
+        return NamespaceSettings.model_construct(**values)
+
     def is_strict(self, namespace: str = "") -> bool:
-        """Whether the namespace has strict consistency; "" stands for all without settings of their own."""
-        own = self.namespaces[namespace].consistency if namespace in self.namespaces else None
-        return (own or self.consistency) == "strict"
+        """Whether the namespace has strict consistency."""
+        return self.namespace(namespace).consistency == "strict"
 
     @property
     def initial_node_ids(self) -> tuple[str, ...]:
@@ -616,26 +604,46 @@ def _check_plaintext(settings: Settings) -> None:
         raise ValueError(f"{' and '.join(given)} without {' and '.join(missing)}: {rule}")
 
 
-def _check_settling(settings: Settings) -> None:
-    for name in settings.strict_namespaces:
-        if settings.namespaces.get(name, settings).settle_seconds:
-            where = f"namespaces.{name}." if name else ""
-            raise ValueError(
-                f"{where}settle_seconds must be 0 with strict consistency: it ends entries early"
-            )
+def _is_own(settings: Settings, name: str, setting: str) -> bool:
+    """Whether the namespace has the setting without inheriting it. The top level, "", inherits nothing."""
+    return not name or setting in settings.namespaces[name].model_fields_set
+
+
+def _describe(settings: Settings, name: str, setting: str) -> str:
+    """Names a namespace's setting and its value for an error message, and says if it is inherited."""
+    top_level = "regions_default" if setting == "regions" else setting
+    value = getattr(settings.namespace(name), setting)
+    shown = f"{value:g}" if isinstance(value, float) else repr(value)
+    if not name:
+        return f"{top_level} = {shown}"
+    origin = "" if _is_own(settings, name, setting) else f" (inherited from {top_level})"
+    return f"namespaces.{name}.{setting} = {shown}{origin}"
+
+
+def _check_ttls(settings: Settings) -> None:
+    """Refuses a default above the maximum. A namespace's own maximum may shorten an inherited default."""
+    for name in ("", *settings.namespaces):
+        namespace = settings.namespace(name)
+        is_too_long = 0 < namespace.max_ttl_seconds < namespace.default_ttl_seconds
+        if is_too_long and _is_own(settings, name, "default_ttl_seconds"):
+            default = _describe(settings, name, "default_ttl_seconds")
+            raise ValueError(f"{default} must be at most {_describe(settings, name, 'max_ttl_seconds')}")
 
 
 def _check_strict(settings: Settings) -> None:
-    """Refuses settings that contradict strict consistency. It overrides those that a namespace inherits."""
+    """Refuses settings that contradict strict consistency. It overrides an inherited journal and policy."""
+    conflict = "contradicts consistency = 'strict', which"
     for name in settings.strict_namespaces:
-        own = settings.namespaces[name] if name else settings
-        prefix = f"namespaces.{name}." if name else ""
-        conflict = "contradicts consistency = 'strict', which"
+        namespace = settings.namespace(name)
         # For the node as a whole, "none" is the default.
-        if settings.data_dir and own.journal not in ("write", None if name else "none"):
-            raise ValueError(f"{prefix}journal = {own.journal!r} {conflict} journals every write")
-        if name and own.policy:
-            raise ValueError(f"{prefix}policy = {own.policy!r} {conflict} never evicts")
+        has_journal = _is_own(settings, name, "journal") if name else namespace.journal != "none"
+        if settings.data_dir and has_journal and namespace.journal != "write":
+            raise ValueError(f"{_describe(settings, name, 'journal')} {conflict} journals every write")
+        if name and _is_own(settings, name, "policy"):
+            raise ValueError(f"{_describe(settings, name, 'policy')} {conflict} never evicts")
+        if namespace.settle_seconds:
+            setting = _describe(settings, name, "settle_seconds")
+            raise ValueError(f"{setting} {conflict} ends no entry early. Set it to 0")
 
 
 def _check_regions(settings: Settings) -> None:
@@ -648,20 +656,22 @@ def _check_regions(settings: Settings) -> None:
             raise ValueError(f"regions.{name} is this cluster's own region; list only the others")
         if settings.tls_ca and not peer.tls_ca:
             raise ValueError(f"regions.{name} needs tls_ca: a node with TLS sends nothing in plaintext")
-    modes = {name: namespace.regions for name, namespace in settings.namespaces.items()}
-    for name, mode in {"": settings.regions_default, **modes}.items():
-        setting = f"namespaces.{name}.regions = {mode!r}" if name else f"regions_default = {mode!r}"
-        if mode != "local" and settings.is_strict(name):
-            raise ValueError(f"{setting} contradicts consistency = 'strict', which holds within one region")
-        if (
-            mode != "local"
-            and (settings.namespaces.get(name, settings).journal or settings.journal) == "write"
-        ):
+    for name in ("", *settings.namespaces):
+        namespace = settings.namespace(name)
+        if namespace.regions == "local":
+            continue
+        setting = _describe(settings, name, "regions")
+        if namespace.consistency == "strict":
+            raise ValueError(
+                f"{setting} contradicts consistency = 'strict', which holds within one region. "
+                "Set it to 'local'"
+            )
+        if namespace.journal == "write":
             raise ValueError(
                 f"{setting} contradicts journal = 'write': after a cut or a failover, another region can "
                 "remove an acknowledged write. Use journal = 'second', or keep these keys local"
             )
-        if mode != "local" and not settings.region:
+        if not settings.region:
             raise ValueError(f"{setting} needs region, the name of this cluster's own region")
 
 
@@ -671,7 +681,7 @@ def _check_journal(settings: Settings) -> None:
         f"namespaces.{name}.journal": namespace.journal for name, namespace in settings.namespaces.items()
     }
     modes = {"journal": settings.journal, **by_namespace}
-    name = next((name for name, mode in modes.items() if mode not in (None, "none")), None)
+    name = next((name for name, mode in modes.items() if mode != "none"), None)
     if name is None and settings.data_dir and settings.strict_namespaces:
         name = "consistency = 'strict' with a data_dir"
     if name is None:
@@ -764,7 +774,7 @@ def _docstrings() -> dict[str, str]:
     """Reads the settings' docstrings. pydantic's use_attribute_docstrings would slow every start."""
     found = {}
     for model in ast.parse(Path(__file__).read_bytes()).body:
-        if isinstance(model, ast.ClassDef) and model.name in (LoadSettings.__name__, Settings.__name__):
+        if isinstance(model, ast.ClassDef) and model.name in (InheritedSettings.__name__, Settings.__name__):
             for pair in pairwise(model.body):
                 match pair:
                     case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from cacheservice.namespace import FOLLOWER_NAMESPACE
 from cacheservice.node.node import NodeConfig
@@ -13,7 +14,7 @@ from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Nam
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile
-from cacheservice.server.config import NamespaceSettings, Settings
+from cacheservice.server.config import Settings
 from cacheservice.server.services import FOR_NODES, FOR_OPERATORS, FOR_REGIONS, OPEN_TO_ALL
 from cacheservice.store import PartitionedStore, Store
 
@@ -63,10 +64,11 @@ def node_config(settings: Settings) -> NodeConfig:
 
 
 def persistence_config(settings: Settings) -> PersistenceConfig:
+    by_name = {name: settings.namespace(name) for name in settings.namespaces}
     namespaces = sorted(
-        (name, settings.shares.get(name, namespace.share), namespace.policy, namespace.compression)
-        for name, namespace in settings.namespaces.items()
-        if name in settings.shares or namespace.compression
+        (name, settings.shares.get(name, 0), namespace.policy, namespace.compression)
+        for name, namespace in by_name.items()
+        if name in settings.shares or namespace.compression != settings.compression
     )
     return PersistenceConfig(
         cluster_id=settings.cluster_id,
@@ -87,7 +89,7 @@ def persistence_config(settings: Settings) -> PersistenceConfig:
 
 def store_of(settings: Settings) -> Store | PartitionedStore:
     by_namespace = {
-        name: Store(int(settings.max_memory * share), settings.namespaces[name].policy or settings.policy)
+        name: Store(int(settings.max_memory * share), settings.namespace(name).policy)
         for name, share in settings.shares.items()
     }
     shared = settings.max_memory - sum(store.max_bytes for store in by_namespace.values())
@@ -96,14 +98,11 @@ def store_of(settings: Settings) -> Store | PartitionedStore:
 
 
 def namespaces_of(settings: Settings) -> Namespaces:
-    names = NamespaceSettings.model_fields.keys() & Settings.model_fields.keys() - {"policy", "regions"}
-    default = NamespaceSettings.model_construct(
-        regions=settings.regions_default, **{name: getattr(settings, name) for name in names}
-    )
-    by_name = {name: _policy(namespace, settings) for name, namespace in settings.namespaces.items()}
+    by_name = {name: _policy(settings, name) for name in settings.namespaces}
     if settings.regions_default != "local":
-        by_name.setdefault(FOLLOWER_NAMESPACE, NamespacePolicy(regions=RegionMode.LOCAL))
-    return Namespaces(_policy(default, settings), by_name)
+        follower = by_name.get(FOLLOWER_NAMESPACE, NamespacePolicy())
+        by_name[FOLLOWER_NAMESPACE] = replace(follower, regions=RegionMode.LOCAL)
+    return Namespaces(_policy(settings, ""), by_name)
 
 
 def log_strict_requirements(settings: Settings) -> None:
@@ -127,9 +126,10 @@ def log_deprecated_settings(settings: Settings) -> None:
         )
 
 
-def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
-    is_strict = (settings.consistency or node.consistency) == "strict"
-    journal = "write" if is_strict and node.data_dir else settings.journal or node.journal
+def _policy(node: Settings, namespace: str) -> NamespacePolicy:
+    settings = node.namespace(namespace)
+    is_strict = settings.consistency == "strict"
+    journal = "write" if is_strict and node.data_dir else settings.journal
     return NamespacePolicy(
         default_ttl_ms=_milliseconds(settings.default_ttl_seconds),
         max_ttl_ms=_milliseconds(settings.max_ttl_seconds),
@@ -145,7 +145,7 @@ def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
         retry_ms=round(settings.retry_seconds * 1_000),
         max_loads_per_second=settings.max_loads_per_second,
         journal=JournalMode[journal.upper()],
-        is_compressed=(settings.compression or node.compression) == "dictionary",
+        is_compressed=settings.compression == "dictionary",
         is_strict=is_strict,
         regions=RegionMode[settings.regions.upper()],
     )

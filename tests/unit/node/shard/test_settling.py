@@ -135,7 +135,7 @@ def test_a_busy_table_errs_rarely_and_only_towards_later() -> None:
 
 
 def test_strict_namespaces_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"namespaces\.a\.settle_seconds must be 0"):
+    with pytest.raises(ValueError, match=r"namespaces\.a\.settle_seconds = 1 contradicts"):
         Settings.model_validate(
             {"namespaces": {"a": {"consistency": "strict", "share": 0.1, "settle_seconds": 1}}}
         )

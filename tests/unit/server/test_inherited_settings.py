@@ -1,0 +1,73 @@
+"""A namespace inherits every setting that it leaves out from the top level."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cacheservice.namespace import FOLLOWER_NAMESPACE
+from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.server.config import InheritedSettings, Settings
+from cacheservice.server.from_settings import namespaces_of
+
+REGIONS = {"region": "eu", "regions_default": "copy"}
+TOP_LEVEL: dict[str, Any] = {
+    **{name: 7 for name in InheritedSettings.model_fields if "_second" in name},
+    **REGIONS,
+    "policy": "lfu",
+    "compression": "dictionary",
+    "journal": "second",
+    "data_dir": "data",
+    "ttl_jitter": 0.5,
+    "early_refresh": 2,
+    "redis_nx_is_fill": True,
+}
+
+
+def settings_with(top_level: dict[str, Any], **own: Any) -> Settings:
+    return Settings.model_validate(top_level | {"namespaces": {"a": own}})
+
+
+def test_an_empty_section_changes_nothing() -> None:
+    assert InheritedSettings.model_fields.keys() - TOP_LEVEL.keys() == {"consistency"}
+    namespaces = namespaces_of(settings_with(TOP_LEVEL))
+    assert namespaces.of("a:1") == namespaces.default
+    assert (namespaces.default.max_ttl_ms, namespaces.default.regions) == (7_000, RegionMode.COPY)
+
+
+def test_a_default_value_overrides_too_also_in_a_worker() -> None:
+    own = {name: field.default for name, field in InheritedSettings.model_fields.items()}
+    del own["ttl_jitter"]
+    settings = settings_with(TOP_LEVEL, **own, share=0.5, regions="local")
+    of_worker = Settings.model_validate_json(settings.model_dump_json(exclude_unset=True))
+    expected = namespaces_of(Settings(ttl_jitter=0.5)).default
+    assert namespaces_of(settings).of("a:1") == namespaces_of(of_worker).of("a:1") == expected
+
+
+def test_a_maximum_shortens_an_inherited_default() -> None:
+    settings = settings_with({"default_ttl_seconds": 60}, max_ttl_seconds=5)
+    assert namespaces_of(settings).of("a:1").ttl_ms(0, 0) == 5_000
+
+
+@pytest.mark.parametrize(
+    ("top_level", "own", "setting"),
+    [
+        ({"max_ttl_seconds": 5}, {"default_ttl_seconds": 60}, "max_ttl_seconds"),
+        ({"settle_seconds": 5}, {"consistency": "strict"}, "settle_seconds"),
+        (REGIONS, {"consistency": "strict"}, "regions"),
+        (REGIONS | {"data_dir": "data"}, {"journal": "write"}, "regions"),
+    ],
+)
+def test_an_inherited_contradiction_is_refused(
+    top_level: dict[str, Any], own: dict[str, Any], setting: str
+) -> None:
+    with pytest.raises(ValueError, match=rf"namespaces\.a\.{setting} = \S+ \(inherited from {setting}"):
+        settings_with(top_level, **own)
+    settings_with(top_level, **own, **{setting: "local" if setting == "regions" else 0})
+
+
+@pytest.mark.parametrize("namespaces", [{}, {FOLLOWER_NAMESPACE: {"share": 0.1}}])
+def test_checkpoints_of_followers_stay_in_their_region(namespaces: dict[str, Any]) -> None:
+    settings = Settings.model_validate(REGIONS | {"namespaces": namespaces})
+    assert namespaces_of(settings).of(f"{FOLLOWER_NAMESPACE}:1").regions is RegionMode.LOCAL
