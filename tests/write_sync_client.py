@@ -95,7 +95,7 @@ def source() -> str:
 def _read(module: str, name: str) -> tuple[dict[str, str], ast.ClassDef]:
     """Returns an import statement for each global name of the module, and its class without `await`."""
     tree = ast.parse((ROOT / f"{module.replace('.', '/')}.py").read_text())
-    imports = {}
+    imports: dict[str, str] = {}
     for node in tree.body:
         match node:
             case ast.Import(aliases):
