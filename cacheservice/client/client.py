@@ -476,7 +476,7 @@ class Client(Commands[Value]):
         try:
             for part in warming.parts(keys):
                 for key in warming.missing(part, await self.get_many(part, return_errors=True)):
-                    await asyncio.sleep(warming.pause())
+                    await warming.pacer.wait()
                     await slots.acquire()
                     loads.add(task := asyncio.create_task(load(key)))
                     task.add_done_callback(loads.discard)

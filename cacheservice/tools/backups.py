@@ -22,6 +22,7 @@ from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content
 
 from cacheservice.client import Client
 from cacheservice.client.commands import parts
+from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.client.scan import PAGE_SIZE
 from cacheservice.clock import Clock
 from cacheservice.errors import (
@@ -68,23 +69,6 @@ class IncompleteBackup(Exception):
     """Entries may be missing, so the backup was not finished."""
 
 
-class RateLimiter:
-    """Limits the number of entries that a backup or restore transfers per second."""
-
-    def __init__(self, rate: int | None) -> None:
-        """`rate` is the maximum number of entries per second; None for no limit."""
-        self.batch_size = PAGE_SIZE if rate is None else max(1, min(PAGE_SIZE, rate // 10))
-        self._seconds_per_entry = 0.0 if rate is None else 1 / rate
-        self._next_at = 0.0
-
-    async def wait(self, entries: int) -> None:
-        """Sleeps until the rate allows the next batch, and accounts for its `entries`."""
-        now = time.monotonic()
-        due = max(now, self._next_at)
-        self._next_at = due + entries * self._seconds_per_entry
-        await asyncio.sleep(due - now)
-
-
 class Backup:
     """Scans a live cluster into a backup file. Concurrent writes and deletes may or may not be included."""
 
@@ -101,7 +85,8 @@ class Backup:
         self._file = file
         self._clock = clock
         self._prefix = prefix
-        self._limiter = RateLimiter(rate)
+        self._pacer = Pacer(rate)
+        self._batch_size = batch_size(rate, PAGE_SIZE)
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -117,9 +102,9 @@ class Backup:
         before = await self._settled_topology()
         header = Header(cluster_id=before.cluster_id, prefix=self._prefix, began_ms=self._clock.wall_ms())
         writer = BackupWriter(self._file, header)
-        request = pb.ScanRequest(prefix=self._prefix, page_size=self._limiter.batch_size, include_values=True)
+        request = pb.ScanRequest(prefix=self._prefix, page_size=self._batch_size, include_values=True)
         while True:
-            await self._limiter.wait(request.page_size)
+            await self._pacer.wait(request.page_size)
             self._check_stopped()
             # Taken before the call, so that no entry lives longer than it would have.
             wall_ms = self._clock.wall_ms()
@@ -203,7 +188,8 @@ class Restore:
         self._clock = clock
         self._prefix = prefix
         self._overwrite = overwrite
-        self._limiter = RateLimiter(rate)
+        self._pacer = Pacer(rate)
+        self._batch_size = batch_size(rate, PAGE_SIZE)
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -219,8 +205,8 @@ class Restore:
         while (page := await asyncio.to_thread(next, pages, None)) is not None:
             selected = [entry for entry in page.entries if entry.key.startswith(self._prefix)]
             self.tally.not_selected += len(page.entries) - len(selected)
-            for entries in parts(selected, self._limiter.batch_size):
-                await self._limiter.wait(len(entries))
+            for entries in parts(selected, self._batch_size):
+                await self._pacer.wait(len(entries))
                 if self._is_stopped:
                     return
                 await self._restore(entries, page.wall_ms)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
+from cacheservice.client.pacer import Pacer
 from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.results import Warmed
 from cacheservice.errors import CacheServiceError, InvalidArgument
@@ -20,12 +20,7 @@ MAX_ERRORS = 1_000
 class Warming:
     """The progress and rate limit of one `warm` call."""
 
-    def __init__(
-        self,
-        rate: float | None,
-        on_progress: Callable[[Warmed], object] | None = None,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, rate: float | None, on_progress: Callable[[Warmed], object] | None = None) -> None:
         """`rate` is the maximum number of loads a second; None for no limit.
 
         `on_progress` gets the result so far, whenever that has changed.
@@ -34,9 +29,7 @@ class Warming:
             raise TypeError(f"rate must be a number of loads a second, not {type(rate).__name__}")
         if rate is not None and not rate > 0:
             raise ValueError(f"rate must be above 0, not {rate}")
-        self._seconds_each = 1 / rate if rate else 0.0
-        self._clock = clock
-        self._next_at = clock()
+        self.pacer = Pacer(rate)
         self._cached = self._run_loader = self._absent = self._failed = 0
         self._errors: dict[str, Exception] = {}
         self._on_progress = on_progress
@@ -66,13 +59,6 @@ class Warming:
         self._cached += len(found) - len(errors)
         self._report_progress()
         return [key for key in keys if key not in found]
-
-    def pause(self) -> float:
-        """Returns the number of seconds after which the next key may be loaded."""
-        now = self._clock()
-        begins_at = max(now, self._next_at)
-        self._next_at = begins_at + self._seconds_each
-        return begins_at - now
 
     def load(self, value: object) -> None:
         """Counts a key that was loaded. `value` is None if the origin has none."""

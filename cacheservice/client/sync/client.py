@@ -252,7 +252,7 @@ class SyncClient(SyncCommands[Value]):
         warming = Warming(rate, on_progress)
         for part in warming.parts(keys):
             for key in warming.missing(part, self.get_many(part, return_errors=True)):
-                time.sleep(warming.pause())
+                time.sleep(warming.pacer.reserve())
                 try:
                     warming.load(self._load_one(key, partial(call_sync, loader, key), options, None))
                 except Exception as error:

@@ -21,6 +21,7 @@ from typing import NamedTuple, TypeVar
 
 from cacheservice.client import Client
 from cacheservice.client.cluster.channel import Backoff
+from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
@@ -49,8 +50,6 @@ RECHECK_SECONDS = 0.5
 MAX_CHECKS = 5
 """Maximum number of retries for an entry that changed, or whose write failed with a transient error."""
 
-_PAGES_A_SECOND = 10
-"""Number of pages per second into which a rate limit is divided."""
 _MIN_TTL_SECONDS = 0.001
 _TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded, AnswerTooLarge)
 _TOKEN = "page_token"
@@ -131,8 +130,8 @@ class Copier:
         self._source = source
         self._target = target
         self._prefix = prefix
-        self._seconds_per_entry = 1 / rate if rate else 0.0
-        self._page_entries = max(1, min(MAX_PAGE_ENTRIES, round((rate or 1e9) / _PAGES_A_SECOND)))
+        self._pacer = Pacer(rate)
+        self._page_entries = batch_size(rate, MAX_PAGE_ENTRIES)
         self._slots = asyncio.Semaphore(MAX_PAGES_AT_A_TIME)
         self._in_flight: deque[tuple[_Page, asyncio.Task[None]]] = deque()
 
@@ -161,15 +160,12 @@ class Copier:
 
     async def _run(self, on_page: Callable[[], None]) -> None:
         next_token: str | None = self.position[_TOKEN]
-        next_at = time.monotonic()
         while self._in_flight or (next_token is not None and not self.is_stopped):
             if next_token is not None and not self.is_stopped:
-                next_at = max(next_at, time.monotonic())
-                await asyncio.sleep(next_at - time.monotonic())
                 async with self._slots:
                     page = await self._page(next_token)
+                await self._pacer.wait(len(page.keys))
                 self._in_flight.append((page, asyncio.create_task(self._copy_page(page))))
-                next_at += len(page.keys) * self._seconds_per_entry
                 next_token = page.next_token or None
             else:
                 await asyncio.wait((self._in_flight[0][1],))

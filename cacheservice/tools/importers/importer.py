@@ -15,6 +15,7 @@ from threading import Thread
 from typing import Final, TypeVar
 
 from cacheservice.client.cluster.channel import Backoff
+from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.client.values.keys import checked_key
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.names import to_text
@@ -36,9 +37,6 @@ GIVE_UP_SECONDS: Final = 60.0
 """How long a batch is retried while nodes are unavailable or another caller holds a key's lease."""
 BEING_LOADED: Final = "a service was loading the value"
 
-_BATCHES_A_SECOND: Final = 10
-"""Number of batches per second into which a rate limit is divided."""
-
 STOP_GRACE_SECONDS: Final = 3.0
 """How long a stopped import still waits for a blocked call to the source."""
 CLOSE_SECONDS: Final = 0.2
@@ -49,7 +47,7 @@ T = TypeVar("T")
 
 def batch_keys(rate: float | None) -> int:
     """Returns the maximum number of keys in a batch, for this number of entries per second."""
-    return MAX_BATCH_KEYS if rate is None else min(MAX_BATCH_KEYS, max(1, int(rate) // _BATCHES_A_SECOND))
+    return batch_size(rate, MAX_BATCH_KEYS)
 
 
 class Importer:
@@ -77,8 +75,7 @@ class Importer:
         self._source = source
         self._writer = writer
         self._rules = rules
-        self._seconds_per_entry = 1 / rate if rate else 0.0
-        self._next_at = 0.0
+        self._pacer = Pacer(rate)
         self._on_progress: Callable[[], None] = lambda: None
         self._in_flight: deque[tuple[KeyBatch, asyncio.Task[None]]] = deque()
 
@@ -115,7 +112,7 @@ class Importer:
     async def _start_batches(self) -> None:
         batches = self._source.batches(self.position)
         while not self.is_stopped and (batch := await self.thread.run(lambda: next(batches, None))):
-            await self._throttle(len(batch.keys))
+            await self._pacer.wait(len(batch.keys))
             self._in_flight.append((batch, asyncio.create_task(self.import_batch(batch))))
             await self._drain(MAX_IN_FLIGHT - 1)
 
@@ -128,12 +125,6 @@ class Importer:
             self.tally.add(batch.tally)
             self.position = batch.position
             self._on_progress()
-
-    async def _throttle(self, entries: int) -> None:
-        now = asyncio.get_running_loop().time()
-        self._next_at = max(self._next_at, now)
-        await asyncio.sleep(self._next_at - now)
-        self._next_at += entries * self._seconds_per_entry
 
     async def import_batch(self, batch: KeyBatch) -> None:
         """Imports one batch with retries, and counts the outcomes in its tally.

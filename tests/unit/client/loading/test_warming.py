@@ -8,7 +8,6 @@ from collections.abc import Iterator
 import pytest
 
 from cacheservice.client import Client, SyncClient, Warmed
-from cacheservice.client.loading.warming import Warming
 from cacheservice.errors import InvalidArgument, Unavailable
 from tests.unit.client.origin import (
     Connect,
@@ -120,15 +119,6 @@ async def test_several_that_warm_at_the_same_time_load_each_key_once(connect: Co
     clients = [await connect() for _ in range(3)]
     await asyncio.gather(*(client.warm(keys, origin.load, ttl=60) for client in clients))
     assert sorted(key for call in origin.calls for key in call) == sorted(keys)
-
-
-def test_loads_are_spaced() -> None:
-    now = 5.0
-    warming = Warming(10, clock=lambda: now)
-    assert [warming.pause() for _ in range(3)] == pytest.approx([0, 0.1, 0.2])
-    now = 8.0
-    assert [warming.pause() for _ in range(2)] == pytest.approx([0, 0.1])
-    assert [Warming(None).pause() for _ in range(3)] == [0, 0, 0]
 
 
 async def test_options_out_of_bounds_are_refused(cache: Client) -> None:
