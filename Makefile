@@ -24,7 +24,7 @@ each = (mkdir -p build/reports; for target in $(1); do began=$$(date +%s); $(2) 
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults accidents fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands lock wheels tools clean
+.PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults accidents fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
 
 # Lists the targets whose comment begins with ##.
 help:
@@ -99,6 +99,8 @@ settings: $(VENV)/dev # Generate the table in docs/reference/settings.md and the
 	$(BIN)/python -m tests.write_settings
 redis-commands: $(VENV)/dev # Generate the tables in docs/reference/redis-commands.md
 	$(BIN)/python -m tests.write_redis_commands
+sync-client: $(VENV)/test # Generate cacheservice/client/sync/generated.py from the async methods
+	$(BIN)/python -m tests.write_sync_client
 lock: $(VENV)/dev # Update the versions and hashes that the image installs
 	{ head -1 deploy/image/requirements.txt; $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
 	    --no-header --no-emit-index-url --extra server --extra import --extra lua --extra postgres pyproject.toml; } > build-requirements.txt
