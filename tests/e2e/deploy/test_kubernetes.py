@@ -33,7 +33,7 @@ from tests.e2e.deploy.schemas import NEWEST, OLDEST, validate
 STOP_SECONDS = 10
 """What a node may take to stop when it has drained: it says so to others, and finishes its requests."""
 DRAINED_BYTES_A_SECOND = 9 * MiB
-"""Of memory that small entries occupy; docs/operations/kubernetes.md has the measurement."""
+"""Of memory that small entries occupy; `make bench NAME=full_pods` measures it."""
 LONGEST_DRAIN_SECONDS = 3600
 """What the setting allows."""
 
