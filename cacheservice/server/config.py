@@ -1,7 +1,7 @@
 """Settings of a node, with their units, defaults and bounds.
 
 Flags take precedence over environment variables (CACHESERVICE_*), then come a TOML file and the defaults
-here. The table in docs/reference/settings.md is generated from this module.
+here. The tables in docs/reference/settings.md are generated from this module.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from pydantic_settings import (
 from cacheservice.address import is_wildcard, join_address, split_address
 from cacheservice.certificates import Certificates, Tls
 from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_TTL_SECONDS
-from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
+from cacheservice.setting_names import ENV_PREFIX
 from cacheservice.units import normalize_size, parse_duration
 
 KiB = 1024
@@ -770,12 +770,3 @@ def _docstrings() -> dict[str, str]:
                     case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                         found[name] = text
     return found
-
-
-def as_markdown() -> str:
-    """Formats the settings as the table in docs/reference/settings.md."""
-    rows = ["| flag, variable | default | meaning |", "|---|---|---|"]
-    for name in Settings.model_fields:
-        flag = "" if name in TABLES else f"`{flag_of(name)}`, "
-        rows.append(f"| {flag}`{variable_of(name)}` | {default_of(name)} | {description_of(name)} |")
-    return "\n".join(rows) + "\n"

@@ -8,9 +8,9 @@ import pytest
 from pydantic import ValidationError
 
 from cacheservice.address import join_address, split_address
-from cacheservice.server.config import MiB, Settings, as_markdown
+from cacheservice.server.config import MiB, Settings
 from cacheservice.store import POLICIES
-from tests.write_settings import BEGIN, END, PAGE
+from tests.write_settings import BEGIN, END, PAGE, as_markdown
 
 
 @pytest.fixture(autouse=True)
