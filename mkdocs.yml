@@ -138,9 +138,9 @@ nav:
       - Transports: design/transports.md
       - design/batching.md
       - Client core and drivers: design/client-core.md
-      - design/optimisation-history.md
   - Benchmarks:
       - Performance: benchmarks/performance.md
+      - Faults: benchmarks/faults.md
       - Accidents: benchmarks/accidents.md
       - Cache stampedes: benchmarks/stampede.md
       - Hit ratio: benchmarks/hit-ratio.md
