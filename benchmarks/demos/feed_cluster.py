@@ -1,4 +1,4 @@
-"""A social network's feeds on three nodes: what docs/guides/social-feed.md says about them.
+"""A social network's feeds on three nodes, as docs/guides/social-feed.md builds them.
 
     python -m benchmarks feed_cluster [--users 5000] [--seconds 2] [--rounds 5]
 

@@ -2,7 +2,7 @@
 
 Replication is primary-backup under numbered configurations, as in PacificA (Lin et al., 2008) and Vertical
 Paxos (Lamport, Malkhi and Zhou, PODC 2009). This module has the data, succession.py derives each
-configuration from the one before, and agreement.py makes the nodes adopt it. See docs/consistency.md.
+configuration from the one before, and agreement.py makes the nodes adopt it. See docs/design/replication.md.
 """
 
 from __future__ import annotations
