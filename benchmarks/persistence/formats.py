@@ -28,6 +28,7 @@ from benchmarks.harness.steady_load import print_table
 from benchmarks.persistence.snapshots import entries
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.persistence.blocks import JOURNALED, BlockBuilder, SnapshotBlock, SnapshotTime
+from cacheservice.persistence.disk_clock import Reading
 from cacheservice.persistence.format import SnapshotReader, SnapshotWriter
 from cacheservice.store import Entry, pack
 
@@ -49,7 +50,7 @@ def write_snapshot(path: Path, blocks: Blocks) -> None:
     writer = SnapshotWriter(path)
     for block in blocks:
         writer.add(block)
-    writer.finish("cluster", "n1", SnapshotTime(0, 0))
+    writer.finish("cluster", "n1", SnapshotTime(0, 0), Reading(0, 0))
 
 
 def read_snapshot(path: Path) -> Iterator[SnapshotRow]:

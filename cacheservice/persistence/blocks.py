@@ -86,7 +86,6 @@ ROUNDING_MS: Final = 2
 NO_ROOM: Final = "there is no room for them in max_memory, or in the share of their namespace"
 TOO_LARGE: Final = "each is larger than max_memory, or than the share of its namespace"
 FUTURE_VERSION: Final = "their timestamps are ahead of this machine's clock"
-SUPERSEDED: Final = "other nodes may have had newer values"
 CHANGED: Final = "they may have been replaced or deleted since the snapshot"
 UNCERTAIN: Final = "they may have been written or moved while the node served"
 
@@ -343,8 +342,7 @@ class SkippedEntries:
 
     def add_unread(self, reason: str, entries: int) -> None:
         """Counts the unread remainder of a snapshot that has `entries` entries in total."""
-        filtered = self.by_reason.get(SUPERSEDED, 0) + self.by_reason.get(CHANGED, 0)
-        self.add(reason, entries - self.read - filtered)
+        self.add(reason, entries - self.read - self.by_reason.get(CHANGED, 0))
 
     def add_refused(self, shard: Shard, changes: Sequence[Change], versions: Sequence[int]) -> None:
         """Counts the entries that the shard rejected (their item in `versions` is 0), and oversized values.

@@ -106,7 +106,7 @@ def _continued(files: Sequence[FileTime], saved: Reading | None, now: Reading) -
 
 
 def _time_between(file: FileTime, later: Reading) -> tuple[int, int]:
-    """Returns the estimated and the certain time. Each file of an earlier build has its own origin."""
+    """Returns the estimated and the certain time. A file from another folder has its own origin."""
     begun = file.reading
     if begun.origin == later.origin:
         return later.estimated_ms - begun.estimated_ms, later.certain_ms - begun.certain_ms

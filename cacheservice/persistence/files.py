@@ -31,7 +31,6 @@ from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
 from cacheservice.persistence.disk_clock import DiskClock, Reading
 from cacheservice.persistence.format import (
     FIRST_LINE,
-    READABLE_FIRST_LINES,
     EmptyJournal,
     Footer,
     InvalidFile,
@@ -60,10 +59,7 @@ PROBE: Final = f"probe{UNFINISHED}"
 DIGITS: Final = 15
 
 _NUMBERED: Final = re.compile(rf"([0-9]{{{DIGITS},}})\.(?:snapshot|journal|unfinished|gap|failed)")
-_RECEIPT: Final = re.compile(r"receipt-[0-9]+-[0-9a-f]{16}-[0-9a-f]{16}|oldest-[0-9]+")
-"""Names of receipts, and of the marker that earlier versions had instead, which matches no file."""
-_OBSOLETE: Final = ("companions.json", "outlived.json")
-"""Files that earlier builds had instead of the manifest."""
+_RECEIPT: Final = re.compile(r"receipt-[0-9]+-[0-9a-f]{16}-[0-9a-f]{16}")
 _LOST_AND_FOUND: Final = "lost+found"
 """A root-owned folder at the top of every ext4 volume."""
 _MAX_LISTED: Final = 20
@@ -236,7 +232,7 @@ class Inventory:
         origins: dict[Path, _Origin] = {}
         unusable: dict[Path, str] = {}
         for path in paths:
-            if path in receipts or path.name in (LOCK, INTENTS, *MANIFEST_FILES, *_OBSOLETE, _LOST_AND_FOUND):
+            if path in receipts or path.name in (LOCK, INTENTS, *MANIFEST_FILES, _LOST_AND_FOUND):
                 continue
             if _is_leftover(path):
                 self._leftovers.append(path)
@@ -471,7 +467,7 @@ def _is_leftover(path: Path) -> bool:
             with path.open("rb") as file:
                 # After a power cut, zeros may stand for data that had not reached the disk.
                 start = file.read(len(FIRST_LINE)).rstrip(b"\0")
-            return any(each.startswith(start) for each in READABLE_FIRST_LINES)
+            return FIRST_LINE.startswith(start)
         return path.name == PROBE or (is_numbered and path.suffix == JOURNAL and _is_empty(path))
     return False
 
@@ -479,7 +475,7 @@ def _is_leftover(path: Path) -> bool:
 def _make_private(path: Path) -> None:
     """Removes the group and world permissions of a path.
 
-    Earlier versions granted some, and so does Kubernetes when it mounts a volume with fsGroup.
+    Kubernetes grants some when it mounts a volume with fsGroup.
     """
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & 0o077:
@@ -622,8 +618,10 @@ class DataFolder:
         """Records the folder's clock in the manifest. Raises OSError."""
         self.manifest.update(clock=self._reading(now))
 
-    def _reading(self, time: SnapshotTime) -> Reading | None:
-        return None if self.clock is None else self.clock.at(time)
+    def _reading(self, time: SnapshotTime) -> Reading:
+        if self.clock is None:
+            raise RuntimeError("no file can be dated before the restore has started the folder's clock")
+        return self.clock.at(time)
 
     def begin(self, taken: SnapshotTime) -> SnapshotWriter:
         """Creates the file of a new snapshot. Raises OSError."""
@@ -643,7 +641,6 @@ class DataFolder:
             node_id=self._node_id,
             wall_ms=taken.wall_ms,
             now_ms=taken.now_ms,
-            starts_over=False,
             clock=self._reading(taken),
         )
         path = self._path / f"{name}{JOURNAL}"
@@ -694,20 +691,16 @@ class DataFolder:
     def journals(self, snapshot: SnapshotReader | None) -> list[JournalReader]:
         """Opens the journals to replay after `snapshot` (all journals if it is None), oldest first.
 
-        A journal with `starts_over`, from an earlier build, voids those before it. Raises UnusableFiles.
+        Raises UnusableFiles.
         """
         found: list[JournalReader] = []
         for path in self.inventory.restorable(JOURNAL):
             if snapshot is not None and number_of(path) < number_of(snapshot.path):
                 continue
             try:
-                reader = JournalReader(path)
+                found.append(JournalReader(path))
             except (InvalidFile, OSError) as error:
                 self.inventory.reject(path, error)
-                continue
-            if reader.header.starts_over:
-                found.clear()
-            found.append(reader)
         return found
 
     def journal_size(self) -> int:
@@ -736,7 +729,7 @@ class DataFolder:
     ) -> tuple[Path, Footer]:
         """Finishes a snapshot, gives it its final name, and rotates out old files. Raises OSError."""
         footer = writer.finish(
-            self._cluster_id, self._node_id, taken, hours, dictionaries, version, self._reading(taken)
+            self._cluster_id, self._node_id, taken, self._reading(taken), hours, dictionaries, version
         )
         path = writer.path.with_suffix(SNAPSHOT)
         with self.inventory.creating(path, taken, _round_mtime(writer.path)):

@@ -40,9 +40,8 @@ from cacheservice.store import Dictionary
 
 MAGIC: Final = b"cacheservice snapshot "
 FORMAT: Final = 2
-"""Of snapshots and journals. Format 2 added `Entry.origin`; all earlier formats are read too."""
+"""Of snapshots and journals. Files with another number are refused."""
 FIRST_LINE: Final = MAGIC + b"%d\n" % FORMAT
-READABLE_FIRST_LINES: Final = tuple(MAGIC + b"%d\n" % each for each in range(1, FORMAT + 1))
 COMPRESSION_LEVEL: Final = 1
 STEP_BYTES: Final = 64 * 1024
 """Bytes to compress before yielding the CPU: one zstandard block, about 0.3 ms of work."""
@@ -105,18 +104,13 @@ class Footer(BaseModel):
     entries: NonNegativeInt
     blocks: tuple[BlockInfo, ...]
     """Index of all blocks, in restore order."""
-    hours: tuple[StoredHour, ...] = ()
-    """Hourly statistics of the most read keys, newest first.
-
-    They are not stored as blocks because earlier versions reject unknown block kinds.
-    """
-    dictionaries: tuple[StoredDictionary, ...] = ()
-    name: str = ""
-    """The file's original name without suffix, or "". Only earlier versions read it."""
-    version: NonNegativeInt = 0
-    """The node's hybrid logical clock before it read the entries; 0 if unknown."""
-    clock: Reading | None = None
-    """Start time of the snapshot on the folder's clock; None in files of earlier builds."""
+    hours: tuple[StoredHour, ...]
+    """Hourly statistics of the most read keys, newest first."""
+    dictionaries: tuple[StoredDictionary, ...]
+    version: NonNegativeInt
+    """The node's hybrid logical clock before it read the entries."""
+    clock: Reading
+    """Start time of the snapshot on the folder's clock."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -163,10 +157,10 @@ class SnapshotWriter:
         cluster_id: str,
         node_id: str,
         taken: SnapshotTime,
+        clock: Reading,
         hours: Iterable[HourOfReads] = (),
         dictionaries: Iterable[Dictionary] = (),
         version: int = 0,
-        clock: Reading | None = None,
     ) -> Footer:
         """Writes the footer, syncs the file to disk, and closes it."""
         blocks = tuple(block for _, block in sorted(self._blocks, key=lambda item: item[0]))
@@ -184,7 +178,6 @@ class SnapshotWriter:
                 StoredDictionary(namespace=each.namespace, generation=each.generation, data=each.data)
                 for each in dictionaries
             ),
-            name=self.path.stem,
             version=version,
             clock=clock,
         )
@@ -267,8 +260,7 @@ class SnapshotReader:
         self._file.close()
 
     def time(self) -> FileTime:
-        footer = self.footer
-        return FileTime(footer.taken, footer.clock or Reading(footer.wall_ms, footer.wall_ms))
+        return FileTime(self.footer.taken, self.footer.clock)
 
     def verify(self) -> None:
         """Verifies the checksum of every block. Raises InvalidFile on a mismatch."""
@@ -297,8 +289,8 @@ class SnapshotReader:
         first = self._read(0, len(FIRST_LINE))
         if not first.startswith(MAGIC):
             raise InvalidFile("it is not a snapshot")
-        if first not in READABLE_FIRST_LINES:
-            raise InvalidFile(f"its format is not one of 1 to {FORMAT}, which this version reads")
+        if first != FIRST_LINE:
+            raise InvalidFile(f"its format is not {FORMAT}, which this version reads")
         end = self.size - _TRAILER.size
         if end < len(FIRST_LINE):
             raise InvalidFile("it is incomplete")
@@ -345,7 +337,6 @@ class SnapshotReader:
 
 JOURNAL_MAGIC: Final = b"cacheservice journal "
 JOURNAL_FIRST_LINE: Final = JOURNAL_MAGIC + b"%d\n" % FORMAT
-_READABLE_JOURNAL_LINES: Final = tuple(each.replace(MAGIC, JOURNAL_MAGIC) for each in READABLE_FIRST_LINES)
 
 _RECORD_PREFIX: Final = Struct("<IBQ")
 """Prefix of a journal record: data size, kind, and XXH3 (64 bits) of the data, seeded with the kind."""
@@ -376,10 +367,8 @@ class JournalHeader(BaseModel):
     """Creation time of the journal file, in milliseconds since 1970."""
     now_ms: NonNegativeInt
     """Creation time of the journal file on the monotonic clock that the entries' timestamps use."""
-    clock: Reading | None = None
-    """Creation time of the journal file on the folder's clock; None in files of earlier builds."""
-    starts_over: bool
-    """Whether the node started without restoring its earlier files, which voids their journaled entries."""
+    clock: Reading
+    """Creation time of the journal file on the folder's clock."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -402,7 +391,7 @@ class JournalWriter:
             self.close()
             path.unlink()
             raise
-        self._empty_size = 0 if header.starts_over else self.size
+        self._empty_size = self.size
 
     def append(self, blocks: Iterable[SnapshotBlock], now_ms: int = 0, *, is_atomic: bool = False) -> None:
         """Appends the clock reading `now_ms` unless it is 0, then a record per block, and syncs the file.
@@ -421,7 +410,7 @@ class JournalWriter:
         self._file.close()
 
     def end(self) -> None:
-        """Closes the journal, and deletes it if it has no changes and does not start over.
+        """Closes the journal, and deletes it if it has no changes.
 
         A disk that fails repeatedly would otherwise leave thousands of empty journals.
         """
@@ -463,9 +452,8 @@ class JournalReader:
     def time(self) -> FileTime:
         """Returns the journal's creation time and, once `damage` has scanned it, its duration."""
         header = self.header
-        reading = header.clock or Reading(header.wall_ms, header.wall_ms)
         last = int(ZstdDecompressor().decompress(self._last_clock)) if self._last_clock else header.now_ms
-        return FileTime(header.taken, reading, last - header.now_ms)
+        return FileTime(header.taken, header.clock, last - header.now_ms)
 
     def damage(self) -> str:
         """Scans the journal, and describes any corruption before its last valid record; "" if there is none.
@@ -510,8 +498,8 @@ class JournalReader:
             raise EmptyJournal("it is incomplete, and ends before its first change")
         if not start.startswith(JOURNAL_MAGIC):
             raise InvalidFile("it is not a journal")
-        if not start.startswith(_READABLE_JOURNAL_LINES):
-            raise InvalidFile(f"its format is not one of 1 to {FORMAT}, which this version reads")
+        if not start.startswith(JOURNAL_FIRST_LINE):
+            raise InvalidFile(f"its format is not {FORMAT}, which this version reads")
         with closing(self._records()) as records:
             kind, text = next(records, (None, b""))
         if kind != _HEADER_KIND:
@@ -610,7 +598,7 @@ def _is_torn_header(content: bytes) -> bool:
     """Whether a journal's content ends within its header, ignoring trailing zeros."""
     content = content.rstrip(b"\0")
     line, record = content[: len(JOURNAL_FIRST_LINE)], content[len(JOURNAL_FIRST_LINE) :]
-    if not any(each.startswith(line) for each in _READABLE_JOURNAL_LINES):
+    if not JOURNAL_FIRST_LINE.startswith(line):
         return False
     return (
         len(record) < _RECORD_PREFIX.size

@@ -52,11 +52,6 @@ class Manifest(BaseModel):
     def written_under(self, current: Namespaces) -> Namespaces:
         """Returns the `journal` and `is_strict` with which the files were written; `current` if unknown."""
         modes = self.modes or modes_of(current)
-        if not self.modes:  # Earlier builds recorded only `durable`.
-            for name, is_durable in self.durable.items():
-                policy = current.of(f"{name}:")
-                journal = JournalMode.WRITE if is_durable else min(policy.journal, JournalMode.SECOND)
-                modes[name] = journal, policy.is_strict
         by_name = {name: NamespacePolicy(journal=mode[0], is_strict=mode[1]) for name, mode in modes.items()}
         return Namespaces(by_name.pop(""), by_name)
 

@@ -37,7 +37,6 @@ from cacheservice.persistence.blocks import (
     DROPPED,
     ENTRIES,
     FENCES,
-    JOURNALED,
     NO_ROOM,
     OLDER,
     REPLACED,
@@ -166,15 +165,6 @@ def missing_nodes(last: Configuration, present: Collection[str]) -> list[str]:
     absent = [node_id for node_id in seats if node_id not in present]
     is_enough = not absent or (2 * len(absent) < len(seats) and not last.volatile.awaited(seats))
     return [] if is_enough else absent
-
-
-def should_skip(block: SnapshotBlock, *, is_superseded: bool, starts_over: bool) -> bool:
-    """Whether a snapshot block is stale, and must be skipped when a later journal is restored.
-
-    Entries without a journal are stale if the snapshot `is_superseded`. Journaled entries are stale if the
-    journal `starts_over`: an earlier build has since started empty and received them by handoff.
-    """
-    return block.kind == ENTRIES and (starts_over if block.warmth == JOURNALED else is_superseded)
 
 
 async def restore(

@@ -25,7 +25,6 @@ from cacheservice.persistence.blocks import (
     FUTURE_VERSION,
     JOURNALED,
     NO_ROOM,
-    SUPERSEDED,
     TOO_LARGE,
     JournalBlock,
     SkippedEntries,
@@ -46,14 +45,7 @@ from cacheservice.persistence.files import (
 )
 from cacheservice.persistence.format import InvalidFile, JournalReader, SnapshotReader
 from cacheservice.persistence.intent_log import IntentLog, OutdatedEntries
-from cacheservice.persistence.recovery import (
-    BackgroundRestore,
-    Recovery,
-    Stage,
-    regrouped,
-    restore,
-    should_skip,
-)
+from cacheservice.persistence.recovery import BackgroundRestore, Recovery, Stage, regrouped, restore
 from cacheservice.persistence.threads import in_thread, prefaulting_heap
 
 _log = logging.getLogger(__name__)
@@ -103,9 +95,9 @@ class RecoveryFiles:
         Later journals do not prove that this node's data is newer than a peer's, because the node may have
         been down between them.
         """
-        if self.journals and (self.snapshot is None or self.journals[0].header.starts_over):
-            return self.journals[0].header.taken
-        return None if self.snapshot is None else self.snapshot.footer.taken
+        if self.snapshot is not None:
+            return self.snapshot.footer.taken
+        return self.journals[0].header.taken if self.journals else None
 
     @property
     def paths(self) -> list[Path]:
@@ -186,20 +178,19 @@ class RecoveryFiles:
         if self.snapshot is not None:
             self.snapshot.close()
 
-    def blocks(self, left_out: SkippedEntries, *, is_superseded: bool) -> Iterator[SnapshotBlock]:
-        """Yields the journals' fences, then the snapshot's blocks except stale ones (see `should_skip`)."""
+    def blocks(self, *, is_superseded: bool) -> Iterator[SnapshotBlock]:
+        """Yields the journals' fences, then the snapshot.
+
+        If the snapshot `is_superseded`, its entries without a journal are stale, and are left out.
+        """
         for journal in self.journals:
             yield from journal.fences()
         if self.snapshot is None:
             return
-        starts_over = bool(self.journals) and self.journals[0].header.starts_over
         for block in self.snapshot.blocks():
             if is_superseded and block.warmth > JOURNALED:
                 break
-            if not should_skip(block, is_superseded=is_superseded, starts_over=starts_over):
-                yield block
-            elif not is_superseded:
-                left_out.add(SUPERSEDED, len(block.rows))
+            yield block
 
     def changes(self) -> Iterator[JournalBlock]:
         """Yields the writes and deletions of all journals, oldest first, and logs any damage."""
@@ -442,7 +433,7 @@ class Restorer:
                 node.shard.compression.adopt(dictionary)
         store_bytes = node.shard.store.max_bytes
         files.enter_context(prefaulting_heap(min(size, store_bytes)))
-        current = outdated.filter_snapshot(found.blocks(left_out, is_superseded=is_superseded), left_out)
+        current = outdated.filter_snapshot(found.blocks(is_superseded=is_superseded), left_out)
         written = await files.enter_async_context(aclosing(_read(current)))
         blocks = await files.enter_async_context(aclosing(regrouped(written, entries, store_bytes)))
         journaled = ((time, outdated.filter(block)) for time, block in found.changes())

@@ -279,7 +279,6 @@ class ResumeFile:
         if position is None:
             return None
         if options != self._options:
-            # Do not quote the options: earlier versions stored passwords in them.
             raise ValueError(f"{self._path} belongs to a run with other options: name another file")
         return position, tally
 

@@ -15,7 +15,6 @@ from cacheservice.clock import ManualClock
 from cacheservice.node.operations import ABSENCE, Change, Get, Set
 from cacheservice.persistence.blocks import SnapshotTime
 from cacheservice.persistence.disk_clock import DiskClock, FileTime
-from cacheservice.persistence.files import DataFolder
 from tests.unit.persistence.lives import Life, life
 
 HOUR_MS = 3_600_000
@@ -94,14 +93,10 @@ async def test_the_wall_clock_does_not_count_within_a_boot(machine: Machine, mod
     assert await machine.ttl_ms(mode) == 25_000
 
 
-@pytest.mark.parametrize("is_of_earlier_build", [False, True])
 @pytest.mark.parametrize("mode", ["none", "write"])
-async def test_an_outage_stays_deducted(machine: Machine, mode: str, is_of_earlier_build: bool) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        if is_of_earlier_build:
-            patch.setattr(DataFolder, "_reading", lambda *_: None)
-        async with machine.process(mode) as process:
-            await save(process)
+async def test_an_outage_stays_deducted(machine: Machine, mode: str) -> None:
+    async with machine.process(mode) as process:
+        await save(process)
     machine.reboot(5_000)
     assert await machine.ttl_ms(mode) == 25_000
     machine.clock.jump_wall(-HOUR_MS)

@@ -20,9 +20,9 @@ from cacheservice.persistence.blocks import (
     deletion_from,
     fence_from,
 )
+from cacheservice.persistence.disk_clock import Reading
 from cacheservice.persistence.format import (
     FIRST_LINE,
-    JOURNAL_FIRST_LINE,
     STEP_BYTES,
     InvalidFile,
     SnapshotReader,
@@ -31,6 +31,7 @@ from cacheservice.persistence.format import (
 from cacheservice.store import Dictionary, Entry, Packed, unpack
 
 TAKEN = SnapshotTime(1_700_000_000_000, 5_000)
+CLOCK = Reading(TAKEN.wall_ms, TAKEN.wall_ms)
 
 rows = st.lists(st.tuples(st.text(max_size=20), st.binary(max_size=50)), max_size=20)
 blocks = st.lists(st.builds(SnapshotBlock, st.sampled_from(KINDS), st.integers(0, 7), rows), max_size=8)
@@ -41,7 +42,7 @@ def written(path: Path, some: list[SnapshotBlock]) -> Path:
     writer = SnapshotWriter(path)
     for block in some:
         writer.add(block)
-    writer.finish("cluster", "n1", TAKEN)
+    writer.finish("cluster", "n1", TAKEN, CLOCK)
     return path
 
 
@@ -93,7 +94,7 @@ SMALL = [
 def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) -> None:
     hours = [HourOfReads(began, pack_rows([(f"grün:{began}", bytes(8))])) for began in (7, -3_600_000)]
     writer = SnapshotWriter(tmp_path / "some.snapshot")
-    writer.finish("cluster", "n1", TAKEN, hours)
+    writer.finish("cluster", "n1", TAKEN, CLOCK, hours)
     reader = SnapshotReader(writer.path)
     assert reader.hours() == hours
     reader.close()
@@ -102,7 +103,7 @@ def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) 
 def test_so_are_the_dictionaries(tmp_path: Path) -> None:
     written = Dictionary(bytes(range(256)), 5, "grün", 3)
     writer = SnapshotWriter(tmp_path / "some.snapshot")
-    writer.finish("cluster", "n1", TAKEN, dictionaries=[written])
+    writer.finish("cluster", "n1", TAKEN, CLOCK, dictionaries=[written])
     reader = SnapshotReader(writer.path)
     assert [(each.data, each.namespace, each.rank) for each in reader.dictionaries()] == [
         (written.data, "grün", written.rank)
@@ -110,14 +111,9 @@ def test_so_are_the_dictionaries(tmp_path: Path) -> None:
     reader.close()
 
 
-def test_builds_that_know_no_origins_see_another_format(tmp_path: Path) -> None:
-    assert written(tmp_path / "new", SMALL).read_bytes().startswith(b"cacheservice snapshot 2\n")
-    assert JOURNAL_FIRST_LINE == b"cacheservice journal 2\n"
-
-
-def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
+def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
     """If this fails because entries are packed differently now, the format needs a new number."""
-    fences, tombstones, entries = read(Path(__file__).with_name("format_1.snapshot"))
+    fences, tombstones, entries = read(Path(__file__).with_name("format_2.snapshot"))
     assert [fence_from(row) for row in fences.rows] == [Fence(FenceKind.PREFIX, "old:", 10)]
     [removal] = map(deletion_from, tombstones.rows)
     assert (removal.key, removal.version, removal.packed) == ("user:2", 9, None)
@@ -163,7 +159,8 @@ def test_a_file_with_more_at_its_end_is_not_read(tmp_path: Path, more: bytes) ->
     [
         (b"", "incomplete"),
         (b"REDIS0011" + bytes(100), "not a snapshot"),
-        (FIRST_LINE.replace(b"2", b"3") + bytes(100), "format"),
+        (b"cacheservice snapshot 1\n" + bytes(100), "its format is not"),
+        (b"cacheservice snapshot 9\n" + bytes(100), "its format is not"),
         (FIRST_LINE, "incomplete"),
     ],
 )

@@ -17,7 +17,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from cacheservice.clock import ManualClock, uptime
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
+from cacheservice.persistence.disk_clock import DiskClock
 from cacheservice.persistence.files import LOCK, DataFolder, UnusableFiles, lock_folder
 from tests.effort import SOAK
 
@@ -28,7 +30,9 @@ BLOCKS = [SnapshotBlock("entries", warmth, ROWS) for warmth in range(4)]
 
 
 def folder_at(path: Path, kept: int = 2, share: float = 1.0) -> DataFolder:
-    return DataFolder(path, "cluster", "n1", kept, share)
+    folder = DataFolder(path, "cluster", "n1", kept, share)
+    folder.clock = DiskClock(ManualClock(), uptime)
+    return folder
 
 
 def suffixes(path: Path) -> list[str]:

@@ -61,7 +61,7 @@ def flipped(content: bytes, position: int) -> bytes:
 
 def first_change(journal: bytes) -> int:
     """Returns the offset of the header of the record after the opening one."""
-    return journal.index(b"false}") + len(b"false}")
+    return journal.index(b"}}") + len(b"}}")
 
 
 DAMAGE: dict[str, tuple[str, Callable[[bytes], bytes], str]] = {
@@ -176,14 +176,12 @@ async def test_a_copy_in_a_new_folder_is_restored_and_stays(
     assert contents(new)[source.name + ("" if seconds else ".unused")] == source.read_bytes()
 
 
-async def test_files_of_a_version_without_receipts_are_restored_and_stay(folder: Path) -> None:
+async def test_files_without_receipts_are_restored_and_stay(folder: Path) -> None:
     for receipt in list(folder.glob("receipt-*")):
         receipt.unlink()
-    (marker := folder / "oldest-000000000000001").touch()
     before = {name for name in contents(folder) if name[0] == "0"}
     assert await go_on(folder) == KEYS
     assert len(contents(folder)) == len(before) + OWN_FILES
-    assert not marker.exists()
 
 
 async def test_an_empty_journal_that_is_replaced_while_the_node_runs_stays(folder: Path) -> None:

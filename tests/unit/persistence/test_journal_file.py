@@ -24,6 +24,7 @@ from cacheservice.persistence.blocks import (
     deletion_from,
     fence_from,
 )
+from cacheservice.persistence.disk_clock import Reading
 from cacheservice.persistence.files import DataFolder
 from cacheservice.persistence.format import (
     JOURNAL_FIRST_LINE,
@@ -36,10 +37,11 @@ from cacheservice.persistence.restorer import RecoveryFiles
 from cacheservice.store import Entry, Packed, unpack
 from tests.resource_limits import limited
 
-OPENING = JournalHeader(
-    cluster_id="cluster", node_id="n1", wall_ms=1_700_000_000_000, now_ms=5_000, starts_over=False
-)
 TAKEN = SnapshotTime(1_700_000_000_000, 5_000)
+CLOCK = Reading(TAKEN.wall_ms, TAKEN.wall_ms)
+OPENING = JournalHeader(
+    cluster_id="cluster", node_id="n1", wall_ms=TAKEN.wall_ms, now_ms=TAKEN.now_ms, clock=CLOCK
+)
 
 rows = st.lists(st.tuples(st.text(max_size=20), st.binary(max_size=50)), min_size=1, max_size=9)
 blocks = st.builds(SnapshotBlock, st.sampled_from(KINDS), st.just(JOURNALED), rows)
@@ -156,11 +158,10 @@ def test_what_a_full_disk_did_not_take_is_removed_again(tmp_path: Path) -> None:
     assert read(path) == fences_first(SMALL[:1])
 
 
-@pytest.mark.parametrize("starts_over", [False, True])
-def test_a_file_that_says_nothing_is_not_kept(tmp_path: Path, starts_over: bool) -> None:
+def test_a_file_that_says_nothing_is_not_kept(tmp_path: Path) -> None:
     path = tmp_path / "some"
-    JournalWriter(path, OPENING.model_copy(update={"starts_over": starts_over})).end()
-    assert path.exists() == starts_over
+    JournalWriter(path, OPENING).end()
+    assert not path.exists()
 
 
 def test_a_file_that_cannot_be_begun_is_not_kept(tmp_path: Path) -> None:
@@ -182,9 +183,9 @@ def test_there_may_be_more_files_than_a_process_may_open(tmp_path: Path) -> None
         assert len(list(RecoveryFiles(folder).changes())) == count * len(SMALL[0])
 
 
-def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
+def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
     """If this fails because something is written differently now, the format needs a new number."""
-    fences, let_go, tombstones, entries = read(Path(__file__).with_name("format_1.journal"))
+    fences, let_go, tombstones, entries = read(Path(__file__).with_name("format_2.journal"))
     assert [fence_from(row) for row in fences.rows] == [Fence(FenceKind.PREFIX, "old:", 10)]
     assert (let_go.kind, [deletion_from(row).version for row in let_go.rows]) == (DROPPED, [8])
     assert (tombstones.kind, [deletion_from(row).version for row in tombstones.rows]) == (TOMBSTONES, [9])
@@ -200,9 +201,9 @@ def test_files_of_earlier_builds_are_read_as_they_were_meant() -> None:
     [
         (b"", "incomplete"),
         (b"cacheservice snapshot 1\n" + bytes(100), "not a journal"),
-        (JOURNAL_FIRST_LINE.replace(b"2", b"3") + bytes(100), "format"),
+        (b"cacheservice journal 1\n" + bytes(100), "its format is not"),
+        (b"cacheservice journal 9\n" + bytes(100), "its format is not"),
         (JOURNAL_FIRST_LINE, "incomplete"),
-        (b"cacheservice journal 1\n", "incomplete"),
     ],
 )
 def test_other_files_are_told_apart(tmp_path: Path, content: bytes, reason: str) -> None:
