@@ -17,7 +17,6 @@ from cacheservice.cli.output import fail, split_targets
 from cacheservice.client import Client
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import is_in_ring
-from cacheservice.errors import Unimplemented
 from cacheservice.rpc.channel import CallFailed, ConnectFailed
 from cacheservice.setting_names import flag_of, variable_of
 from cacheservice.v1 import admin_pb2
@@ -200,18 +199,11 @@ class AllNodes:
             for target in (other for other in self._nodes.targets if other != address):
                 try:
                     response = await ask(Admin(self._nodes.at(target), node_id))
-                except CallFailed as failure:
-                    if _was_relayed(failure):
-                        raise
-                else:
-                    self._relays[node_id] = target
-                    return response
+                except ConnectFailed:
+                    continue
+                self._relays[node_id] = target
+                return response
             raise
-
-
-def _was_relayed(failure: CallFailed) -> bool:
-    """Whether the relay handled the failed call, as opposed to being down or lacking the Relay rpc."""
-    return not isinstance(failure, ConnectFailed) and type(from_call(*failure.status)) is not Unimplemented
 
 
 def exit_without_results(failures: Mapping[str, str]) -> NoReturn:

@@ -22,7 +22,6 @@ from cacheservice.errors import (
     InvalidArgument,
     ResourceExhausted,
     Unavailable,
-    Unimplemented,
     format_key,
 )
 from cacheservice.rpc.channel import CallFailed
@@ -31,7 +30,7 @@ from cacheservice.wire import from_call
 
 MAX_SEEN: Final = 100
 """Maximum number of topic epochs whose last sequence number a subscription remembers."""
-_RETRYABLE = (Unavailable, DeadlineExceeded, ResourceExhausted, Unimplemented)
+_RETRYABLE = (Unavailable, DeadlineExceeded, ResourceExhausted)
 _UNDECODABLE: Final = object()
 
 

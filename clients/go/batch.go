@@ -235,7 +235,7 @@ func (s *stream) open(timeout time.Duration) (err error) {
 			return nil
 		}
 	}
-	return status.Errorf(codes.Unimplemented, "%s is too old: it does not report its clock", s.node.address)
+	return status.Errorf(codes.Unimplemented, "the response of %s lacks the header cacheservice-clock-ms: a proxy must pass it on", s.node.address)
 }
 
 func (s *stream) send(b *batch, expires time.Time) error {

@@ -41,7 +41,7 @@ async def keep_open(link: LinkState, stubs: NodeStubs) -> None:
 async def _use(link: LinkState, call: ClientCall, backoff: Backoff) -> None:
     """Attaches the call to the link, and waits for its end. Raises CallFailed."""
     link.call = call
-    link.stream.opened(call.clock if call.has_clock else None)
+    link.stream.opened(call.clock)
     try:
         await call.finished()
     finally:

@@ -66,7 +66,6 @@ class Batch(ABC):
         "first_sent_at",
         "has_waited",
         "holds_slot",
-        "is_deduplicated",
         "is_multi_key",
         "is_presumed_lost",
         "keys",
@@ -81,7 +80,7 @@ class Batch(ABC):
     )
 
     idempotent: ClassVar[bool] = True
-    """Whether the batch may be retried even on nodes that ignore request ids."""
+    """Whether executing the batch twice has the same effect as once."""
 
     def __init__(self, keys: list[str], receiver: ResultReceiver, deadlines: Deadlines) -> None:
         self.keys = keys
@@ -111,8 +110,6 @@ class Batch(ABC):
         self.first_sent_at = 0.0
         self.maybe_executed = False
         """Whether an earlier attempt may have been executed."""
-        self.is_deduplicated = False
-        """Whether the node that the batch was last sent to honours request ids."""
         self.has_waited = False
         """Whether the batch was held back until all abandoned writes had ended."""
         self.is_presumed_lost = False
@@ -144,21 +141,18 @@ class Batch(ABC):
             return MULTI_KEY
         return CHANGES if self.changed else READS
 
-    def mark_sent(self, now: float, node: str, *, deduplicates: bool = False) -> None:
+    def mark_sent(self, now: float, node: str) -> None:
         """Records that the batch is sent to the address `node`."""
         self.sent_at = now
         self.node = node
         self.holds_slot = True
         self.is_presumed_lost = False
-        self.is_deduplicated = deduplicates
         if self.error is not None and "resend" in self.error.metadata:
             self.error = None  # The refused attempt has ended, so this one needs no completion record.
         elif self.request_id:
             self.maybe_executed |= self.idempotent  # Nodes do not say whether such a write was applied.
         elif self.changed:
             self.request_id, self.first_sent_at = _new_request_id(), now
-        if not (self.idempotent or deduplicates):
-            self.failover_at = self.deadline
 
     def cancelled_rows(self) -> Sequence[int]:
         """Returns the rows of a batch of writes whose callers have been cancelled."""
@@ -211,7 +205,7 @@ class Batch(ABC):
         if self.request_id:
             batch.request_id, batch.first_sent_at = self.request_id, self.first_sent_at
             batch.offsets = [self.offsets[row] for row in rows] if self.offsets else list(rows)
-            batch.node, batch.is_deduplicated = self.node, self.is_deduplicated
+            batch.node = self.node
             batch.maybe_executed = self.maybe_executed
         return batch
 
@@ -230,7 +224,7 @@ class Batch(ABC):
         fail_over_rows: list[int] = []
         retry_rows: list[int] = []
         for row, error in errors.items():
-            if isinstance(error, OutcomeUnknown) and self.is_deduplicated and not self.idempotent:
+            if isinstance(error, OutcomeUnknown) and not self.idempotent:
                 self.maybe_executed = True
             if "resend" in error.metadata:
                 if not fail_over_rows:

@@ -113,7 +113,7 @@ class Dispatcher(ABC):
         """Returns the deadlines for an operation that is requested now."""
 
     @abstractmethod
-    def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
+    def sendable(self, batch: Batch) -> Batch | None:
         """Returns the rows of a batch that may be sent now, if any; drops, fails or postpones the others."""
 
     @abstractmethod
@@ -189,8 +189,8 @@ class NodeStream:
         again.
         """
         self.is_open = False
-        self._clock: ClockEstimate | None = None
-        """The node's clock. Only nodes that report it honour request ids."""
+        self._clock = ClockEstimate(driver.time)
+        """The node's clock. Each connection brings a new one."""
         self._settling: Batch | None = None
         """The batch whose results are being delivered. It stays if that raises, and fails with the stream."""
         self._dictionaries = ReceivedDictionaries()
@@ -309,7 +309,7 @@ class NodeStream:
         if self.is_avoided:
             self.is_usable, self.is_avoided = True, False
 
-    def opened(self, clock: ClockEstimate | None) -> None:
+    def opened(self, clock: ClockEstimate) -> None:
         self._busy = [0, 0, 0]
         self._is_ending = False
         self.is_open, self._clock = True, clock
@@ -341,7 +341,7 @@ class NodeStream:
 
     def ended(self) -> bool:
         """Called when the stream has ended; returns whether the node had responded on it."""
-        self.is_open, self._clock = False, None
+        self.is_open = False
         self._dictionaries = ReceivedDictionaries()
         self._may_send = True
         had_responses, self._has_received = self._has_received, False
@@ -391,11 +391,7 @@ class NodeStream:
             has_writes_in_flight=busy[CHANGES] > 0,
             has_backlog=self._has_backlog,
         )
-        wanted = [
-            part
-            for batch in batches
-            if (part := self._dispatcher.sendable(batch, self._clock is not None)) is not None
-        ]
+        wanted = [part for batch in batches if (part := self._dispatcher.sendable(batch)) is not None]
         if wanted:
             self.link.send(self._request(wanted).SerializeToString(), wanted)
         if not batches or (len(self._in_flight) == 1 and self._pending.is_empty):
@@ -424,7 +420,7 @@ class NodeStream:
         request = pb.ExchangeRequest()
         for batch in batches:
             self._last_id += 1
-            batch.mark_sent(self._driver.time(), self.address, deduplicates=self._clock is not None)
+            batch.mark_sent(self._driver.time(), self.address)
             self._in_flight[self._last_id] = batch
             self._busy[batch.slot] += 1
             self._keys[batch.is_multi_key] += len(batch.keys)
@@ -436,7 +432,7 @@ class NodeStream:
                 self._driver.call_later(delay, partial(self._hedge, first + number))
             own = request.more.add() if number else request
             batch.fill(own, first + number, left_ms)
-            if batch.changed and self._clock is not None:
+            if batch.changed:
                 own.deadline_ms = self._clock.deadline_ms(batch.expires_at)
             if self._is_traced:
                 own.traceparents.extend(batch.traces())
@@ -446,8 +442,7 @@ class NodeStream:
         response = pb.ExchangeResponse.FromString(message)
         batch_id: int = response.batch_id
         self.is_usable, self._has_received = not self.is_avoided, True
-        if self._clock is not None:
-            self._clock.observe(response.clock_ms)
+        self._clock.observe(response.clock_ms)
         if batch_id in self._in_flight:
             # While this reference exists, protobuf need not wrap the field again for each access.
             columns: Any = response.get if isinstance(self._in_flight[batch_id], ReadBatch) else None

@@ -320,20 +320,16 @@ class Router(Dispatcher):
             self._leaving.remove(stream)
             stream.link.close(f"{stream.address} is no longer in the cluster")
 
-    def sendable(self, batch: Batch, deduplicates: bool) -> Batch | None:
+    def sendable(self, batch: Batch) -> Batch | None:
         """Returns the rows that may be sent now, so that no abandoned write takes effect after a later one.
 
         Cancelled writes are dropped. While a node may execute an abandoned one, all new writes are held back,
         since any task may continue the work of the one that gave up.
-        `deduplicates` is whether the node honours request ids, as all do that report their clock.
         """
         if batch.receiver.is_done:
             return None
         if not batch.changed:
             return batch
-        if batch.is_in_doubt and not deduplicates:
-            batch.fail(Unavailable("the next node is too old to recognize a retry"))
-            return None
         if self._is_closed:
             batch.fail(Unavailable("the client was closed"))
             return None
@@ -403,7 +399,7 @@ class Router(Dispatcher):
         """Times the waiting writes out, and revokes the slow or lost ones that they wait for."""
         self._fail_waiting(now, DeadlineExceeded(self._wait_reason))
         for batch in self.cancelled_writes():
-            if batch.is_deduplicated and not batch.holds_slot:
+            if not batch.holds_slot:
                 self.abandoned.add_batch(batch, batch.expires_at)
                 batch.is_presumed_lost = True
         self._revoke()
@@ -427,7 +423,7 @@ class Router(Dispatcher):
             batch.maybe_executed = True
             batch.error = Unavailable("the connection was closed because a call was interrupted")
             self.abandoned.add_batch(batch, batch.deadline)
-            if batch.is_deduplicated and not batch.is_multi_key:
+            if not batch.is_multi_key:
                 self._postponed.append(batch)
                 continue
             # A multi-key operation may have had further batches, which are lost.
@@ -560,16 +556,8 @@ class Router(Dispatcher):
             stream.avoid(PENALTY_SECONDS)
         error = _with_last_reason(error, batch.error)
         batch.maybe_executed |= maybe_executed
-        if (
-            maybe_executed
-            and batch.changed
-            and batch.is_deduplicated
-            and self.driver.time() < batch.expires_at
-        ):
+        if maybe_executed and batch.changed and self.driver.time() < batch.expires_at:
             self.abandoned.add_batch(batch, batch.expires_at)
-        if batch.is_in_doubt and not batch.is_deduplicated:
-            batch.fail(error)
-            return
         tried = batch.tried | {stream.address}
         rows_by_stream = {}
         rounds = batch.rounds

@@ -46,16 +46,9 @@ class NodeStubs:
         self._channel = DeadlineChannel(address, channel)
         self.connect_error = ""
         """Why the last attempt to open an Exchange stream failed; empty if it worked."""
-        self.has_clock = False
-        """Whether the node has reported its clock on an Exchange stream."""
         self.connect = channel.connect
         self.probe = channel.probe
         self.close = channel.close
-
-    @property
-    def deduplicates(self) -> bool:
-        """Whether the node is known to honour request ids, as all do that report their clock."""
-        return self.has_clock or self._channel.has_clock
 
     @cached_property
     def cache(self) -> CacheServiceAsyncStub:
@@ -95,7 +88,6 @@ class NodeStubs:
             self.connect_error = from_call(*failure.status).message
             raise
         self.connect_error = ""
-        self.has_clock = call.has_clock
         return call
 
 

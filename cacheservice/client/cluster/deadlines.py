@@ -38,7 +38,6 @@ class DeadlineChannel:
         self._target = target
         self._channel = channel
         self.unary_stream = channel.unary_stream if isinstance(channel, Channel) else None
-        self.has_clock = False
         self._clocks: dict[str, tuple[ClockEstimate, float]] = {}
         """The clocks by id, with their times of expiry. Threads share it, so it is replaced, not changed."""
 
@@ -80,7 +79,6 @@ class DeadlineChannel:
             await self._channel.sleep(0.001)  # uvloop caches its time, which may be from before the reading.
             clock = ClockEstimate(now)
             clock.observe(max(1, int(reading["clock_ms"])))
-            self.has_clock = True
             recent = dict(list(self._clocks.items())[1 - MAX_CLOCKS :])
             self._clocks = recent | {reading["clock_id"]: (clock, now() + READING_SECONDS)}
         raise ConnectFailed(f"the call did not reach {self._target} in time", DEADLINE_EXCEEDED)

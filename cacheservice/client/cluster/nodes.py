@@ -200,7 +200,7 @@ class Nodes:
                 if unknown is None or not is_inconclusive(error):
                     raise
             await self.channel_type.sleep(min(_RETRY_PAUSE_SECONDS, deadline - self.time()))
-            if self.time() >= deadline or not any(node.deduplicates for node in [*self._stubs.values()]):
+            if self.time() >= deadline or self.is_closed:
                 raise unknown
 
     def penalize(self, address: str) -> None:

@@ -22,7 +22,7 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.values import Values
-from cacheservice.errors import InvalidArgument, UndecodableValue, Unimplemented, format_key
+from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
@@ -302,15 +302,6 @@ def checked_count(count: int, limit: int = MAX_BATCH) -> int:
     if not 1 <= count <= limit:
         raise InvalidArgument.of("count", f"1 to {limit}", str(count))
     return count
-
-
-def check_complete(key: str, received: int, expected: int) -> None:
-    """Raises Unimplemented if a node has truncated a read that asked for all elements."""
-    if received < expected:
-        raise Unimplemented(
-            f"the node returned {received} of {expected} elements of {format_key(key)}:"
-            " upgrade the nodes, or read in pages with `count`"
-        )
 
 
 def _load_options(

@@ -18,7 +18,6 @@ from cacheservice.client.collections.collection import (
     Popped,
     WriteOptions,
     apply_write_options,
-    check_complete,
     checked_count,
     state_of,
 )
@@ -131,8 +130,6 @@ class ValueList(Collection[Value]):
         elements = found.elements[:]
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
-        elif request.unlimited:
-            check_complete(self.key, len(elements), len(range(found.size)[request.first :]))
         decode = self._client._values.decode
         return [decode(self.key, data) for data in elements]
 

@@ -15,7 +15,6 @@ from cacheservice.client.collections.collection import (
     Members,
     MembersWrite,
     WriteOptions,
-    check_complete,
     checked_count,
     removed_by,
     state_of,
@@ -140,7 +139,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     ) -> list[tuple[Member, float]]:
         """Returns members with their scores from the rank `first` on: all, or `count` (1 to 10,000)."""
         request = self._ranks(first, count, highest_first)
-        return self._pairs(request, await self._read(request))
+        return self._pairs(await self._read(request))
 
     async def range_by_score(
         self,
@@ -164,7 +163,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
             limit=0 if count is None else checked_count(count),
             unlimited=count is None,
         )
-        return self._pairs(request, await self._read(request))
+        return self._pairs(await self._read(request))
 
     async def entries(
         self, prefix: str, first: int = 0, count: int = 20, *, highest_first: bool = True
@@ -209,7 +208,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         request = self._ranks(first, count, highest_first)
         found = await self._read_or_load(request, loader, self._add_request, options)
         if not isinstance(found, pb.SortedSetAddRequest):
-            return self._pairs(request, found)
+            return self._pairs(found)
         ranked = sorted((each.score, each.member.encode(), each.member) for each in found.members)
         chosen = (ranked[::-1] if highest_first else ranked)[first:][:count]
         members = self._members.read([text for _, _, text in chosen])
@@ -267,9 +266,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
             request.ranks.first = checked_uint32("first", first)
         return request
 
-    def _pairs(self, request: pb.SortedSetRangeRequest, found: Any) -> list[tuple[Member, float]]:
-        if request.unlimited:
-            check_complete(self.key, len(found.members), found.matching - request.offset)
+    def _pairs(self, found: Any) -> list[tuple[Member, float]]:
         return list(zip(self._members.read(found.members[:]), found.scores[:], strict=True))
 
 

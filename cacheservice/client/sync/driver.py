@@ -229,6 +229,9 @@ class BlockingLink(Link):
     def _deliver(self, call: PolledCall) -> None:
         stream = self._stream
         if call.is_accepted and not stream.is_open:
+            if not call.clock_ms:
+                self._end(call.failure or ConnectFailed.without_clock(stream.address))
+                return
             self._open(call.clock_ms)
         if call.messages:
             messages, call.messages = call.messages, []
@@ -242,11 +245,10 @@ class BlockingLink(Link):
             stream.wake()
 
     def _open(self, clock_ms: int) -> None:
-        stubs = self._driver.nodes.at(self._stream.address)
-        stubs.connect_error, stubs.has_clock = "", clock_ms > 0
+        self._driver.nodes.at(self._stream.address).connect_error = ""
         clock = ClockEstimate(real_time)
         clock.observe(clock_ms)
-        self._stream.opened(clock if clock_ms else None)
+        self._stream.opened(clock)
 
     def _lose(self, connection: PolledConnection, reason: str) -> None:
         if connection is not self._connection:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.futures import shield_quietly
-from cacheservice.rpc.deadlines import ServerClock, reading_in
+from cacheservice.rpc.deadlines import CLOCK_HEADER, ServerClock, reading_in
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -49,6 +49,11 @@ class ConnectFailed(CallFailed):
     @classmethod
     def late(cls, target: str, timeout: float) -> ConnectFailed:
         return cls(f"failed to connect to {target}: no response within {timeout:.1f} s", DEADLINE_EXCEEDED)
+
+    @classmethod
+    def without_clock(cls, target: str) -> ConnectFailed:
+        """Returns the refusal of a pipelined stream on which writes could not be given deadlines."""
+        return cls(f"the response of {target} lacks the header {CLOCK_HEADER}: a proxy must pass it on")
 
 
 def failure_of(end: End) -> CallFailed | None:

@@ -97,6 +97,9 @@ class Connector:
         if not done:
             await call.close()
             raise ConnectFailed.late(target, timeout)
+        if not (call.has_clock or call.ended.done()):
+            await call.close()
+            raise ConnectFailed.without_clock(target)
         return call
 
     def head(self, path: str, target: str) -> bytes:

@@ -10,6 +10,7 @@ import grpc
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.ring import Ring, RingMember
+from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2
 from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer
@@ -36,7 +37,7 @@ class ScriptedNode(CacheServiceServicer):
         """That are open."""
 
     async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
-        await context.send_initial_metadata(())
+        await context.send_initial_metadata([(CLOCK_HEADER, str(clock_ms()))])
         self.streams += 1
         try:
             async for request in requests:

@@ -32,6 +32,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer, add_CacheServiceServicer_to_server
 from cacheservice.wire import STATUS_DETAILS_KEY, to_status
 from tests.unit.client.conftest import DIRECT, PROXY, Connect, Start, Way, in_ways
+from tests.waiting import until
 
 pytest_generate_tests = in_ways(*DIRECT, *PROXY)
 
@@ -300,14 +301,18 @@ async def silent(stack: AsyncExitStack) -> tuple[Silent, str]:
 
 
 @pytest.mark.usefixtures("unary_calls")
-async def test_what_may_have_been_done_is_not_done_again(silent: tuple[Silent, str]) -> None:
+async def test_a_write_that_may_have_been_done_is_retried_until_the_client_closes(
+    silent: tuple[Silent, str],
+) -> None:
     servicer, address = silent
-    async with Client([address], timeout=20) as cache:
-        with pytest.raises(OutcomeUnknown):
-            await cache.incr("c")
+    async with Client([address], timeout=60) as cache:
         with pytest.raises(DeadlineExceeded):
             await cache.lookup("c")
-    assert servicer.calls == 2
+        assert servicer.calls == 1
+        counting = asyncio.create_task(cache.incr("c"))
+        await until(lambda: servicer.calls > 3)
+    with pytest.raises(OutcomeUnknown):
+        await counting
 
 
 @pytest.mark.usefixtures("unary_calls")

@@ -9,10 +9,9 @@ from typing import Any
 
 import pytest
 
-from cacheservice.client import Client
+from cacheservice.client import Client, SyncClient
 from cacheservice.errors import (
     CacheServiceError,
-    DeadlineExceeded,
     NoOwnerReachable,
     NotReady,
     OutcomeUnknown,
@@ -98,20 +97,36 @@ def two(play: Play, connect: Connect) -> Callable[[Script], Awaitable[tuple[Clie
 
 @pytest.mark.parametrize("name", ONCE)
 @pytest.mark.parametrize(
-    ("script", "why"),
-    [
-        (silence, r"did not answer within .* s"),
-        (cut, "cut"),
-        (failing(Unavailable("lost")), "lost"),
-        (failing(DeadlineExceeded("late")), "late"),
-    ],
-    ids=["silence", "cut", "unavailable", "late"],
+    "script",
+    [silence, cut, failing(OutcomeUnknown("lost"))],
+    ids=["silence", "cut", "unknown"],
 )
-async def test_what_a_node_may_have_done_no_other_does(two: Any, name: str, script: Script, why: str) -> None:
-    cache, other, address = await two(script)
-    with pytest.raises(OutcomeUnknown, match=f"{address}.* {why}; the call may have been executed"):
-        await ONCE[name](cache)
-    assert not other.requests
+async def test_what_a_node_may_have_done_another_one_gets_as_a_retry(
+    two: Any, name: str, script: Script
+) -> None:
+    cache, other, _ = await two(script)
+    assert await ONCE[name](cache)
+    [retry] = other.requests
+    assert retry.attempt.request_id
+    assert retry.attempt.retry_window_ms
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_nothing_is_sent_on_a_stream_without_the_clock(
+    play: Play, connect: Connect, monkeypatch: pytest.MonkeyPatch, is_blocking: bool
+) -> None:
+    """A write without a deadline could take effect after later ones."""
+    monkeypatch.setattr("tests.unit.client.scripted.CLOCK_HEADER", "another-header")
+    node, address = await play(does)
+
+    def blocking() -> int:
+        with SyncClient(address, routing="proxy", timeout=20) as cache:
+            return cache.incr("n")
+
+    cache = await connect([address], routing="proxy")
+    with pytest.raises(Unavailable, match="lacks the header cacheservice-clock-ms"):
+        await (asyncio.to_thread(blocking) if is_blocking else cache.incr("n"))
+    assert not node.requests
 
 
 @pytest.mark.parametrize("name", [*ONCE, *REPEATABLE])

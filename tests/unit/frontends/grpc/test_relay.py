@@ -11,7 +11,6 @@ from cacheservice.cli.connecting import AllNodes
 from cacheservice.client import Client
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from tests.unit.rpc.handlers import builtin_of, only_builtin
 from tests.unit.server.serving import address_of, channel_to, two_settled
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -38,16 +37,17 @@ async def test_the_named_member_answers_or_refuses(stack: AsyncExitStack) -> Non
         assert refusal.value.code().name == code
 
 
-@only_builtin
-async def test_commands_pass_over_targets_that_are_down_or_cannot_relay(stack: AsyncExitStack) -> None:
-    """A node of an earlier version cannot. If none can, the reason given is that of the member's address."""
-    first, second = await two_settled(stack)
-    del builtin_of(first)._methods.handlers["/cacheservice.v1.AdminService/Relay"]
-    for others, answering in (([], ["n1"]), (["127.0.0.1:2", address_of(second)], ["n1", "n2"])):
-        async with Client([address_of(first), *others], timeout=60) as client:
-            topology = await client.nodes.topology()
+async def test_commands_pass_over_targets_that_are_down(stack: AsyncExitStack) -> None:
+    """If no target can relay, the reason given is that of the member's address."""
+    first, _ = await two_settled(stack)
+    for others in ([], [address_of(first)]):
+        async with (
+            Client(["127.0.0.1:2", "127.0.0.1:3", *others], timeout=60) as client,
+            Client(address_of(first)) as other,
+        ):
+            topology = await other.nodes.topology(60)
             next(member for member in topology.members if member.node_id == "n2").address = "127.0.0.1:1"
             nodes = AllNodes(client, topology)
             found, silent = await nodes.ask(topology, lambda node: node.Stats(pb.StatsRequest(), timeout=60))
-        assert sorted(answer.node_id for answer in found.values()) == answering
+        assert sorted(answer.node_id for answer in found.values()) == (["n1", "n2"] if others else ["n1"])
         assert others or "127.0.0.1:1" in silent["n2"]

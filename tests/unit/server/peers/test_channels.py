@@ -13,6 +13,7 @@ import pytest
 from cacheservice.clock import SystemClock
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
+from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers import requests
 from cacheservice.server.peers.channels import PeerChannels
@@ -35,7 +36,7 @@ class Peer(PeerServiceServicer):
         self.has_ended = asyncio.Event()
 
     async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
-        await context.send_initial_metadata(())
+        await context.send_initial_metadata([(CLOCK_HEADER, str(clock_ms()))])
         try:
             async for request in requests:
                 self.was_asked.set()
@@ -133,7 +134,7 @@ class Silent(PeerServiceServicer):
         self.keys: asyncio.Queue[str] = asyncio.Queue()
 
     async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
-        await context.send_initial_metadata(())
+        await context.send_initial_metadata([(CLOCK_HEADER, str(clock_ms()))])
         async for request in requests:
             for key in request.replicate.copies.keys:
                 self.keys.put_nowait(key)
