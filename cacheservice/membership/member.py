@@ -27,12 +27,12 @@ class Phase(IntEnum):
     """Hands off its entries to other nodes, and still serves requests."""
 
 
-PROTOCOL = 2
+PROTOCOL = 3
 """Version of the protocol between nodes. Raise it with every change that other nodes must know about.
 
 During a rolling update, nodes may use only features that all members support.
 """
-OLDEST_PROTOCOL = 2
+OLDEST_PROTOCOL = 3
 """Lowest protocol of nodes that this version works with."""
 
 
@@ -58,16 +58,16 @@ class Member:
     failure_domain: str = ""
     """Name shared by members that fail together, such as those on one machine; empty if it shares none."""
     virtual_nodes: int = 0
-    """Virtual nodes per unit of weight; 0 if the member's version does not announce them."""
+    """Virtual nodes per unit of weight; 0 for the ring's default."""
     replication_factor: int = 0
-    """The member's configured number of copies of each entry; 0 if not announced."""
+    """The member's configured number of copies of each entry; 0 for the ring's default."""
     protocol: int = 0
     """Version of the node-to-node protocol that the member speaks; see PROTOCOL."""
     snapshot: int = 0
     """Time of the files that the member found at startup, in milliseconds since 1970; 0 for none."""
     candidate_since: int = 0
     """Start time of the member's process (for a worker, its parent), in microseconds since 1970. 0 once the
-    process has taken over the id from another, or if not announced. See `rank`."""
+    process has taken over the id from another. See `rank`."""
 
     @property
     def rank(self) -> tuple[int, int, str]:

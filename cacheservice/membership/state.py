@@ -197,12 +197,11 @@ class GossipState:
         local = self.local
         if self.is_superseded or not update.supersedes(local):
             return
-        if (update.epoch, update.address) != (local.epoch, local.address):
+        if update.rank != local.rank:
             self._handle_rival(update, now)
             return
-        # Older versions pass members on without candidate_since.
         incarnation = max(update.incarnation, local.incarnation) + 1
-        updated = replace(local, incarnation=incarnation, candidate_since=update.candidate_since)
+        updated = replace(local, incarnation=incarnation)
         if not update.is_reachable:
             updated = self._rejoined(updated, f"declared {update.label} by {source}")
         if update.state is not State.ALIVE:

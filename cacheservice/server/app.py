@@ -46,7 +46,6 @@ from cacheservice.server.founding import missing_seeds, reason_to_wait
 from cacheservice.server.from_settings import (
     CLIENT_CERTIFICATES,
     access_of,
-    log_deprecated_settings,
     log_strict_requirements,
     namespaces_of,
     node_config,
@@ -150,7 +149,6 @@ class NodeServer:
         settings = self._settings
         clock = self._clock
         address = await self._bind()
-        log_deprecated_settings(settings)
         log_strict_requirements(settings)
         local = Member(
             settings.node_id,

@@ -103,7 +103,6 @@ Jitter = Annotated[float, Field(ge=0, le=0.9, allow_inf_nan=False)]
 
 
 Consistency = Literal["default", "strict"]
-Replication = Literal["all", "async"]
 Journaling = Literal["none", "second", "write"]
 Compressing = Literal["off", "dictionary"]
 RegionMode = Literal["local", "invalidate", "copy"]
@@ -177,8 +176,6 @@ class NamespaceSettings(LoadSettings):
 
     consistency: Consistency | None = None
     """Whether the namespace is linearizable and never evicts; by default as for the rest of the node."""
-    replication: Replication | None = None
-    """Deprecated and ignored: every write waits for its replicas."""
     journal: Journaling | None = None
     """When writes are on the disk; by default as for the rest of the node."""
     compression: Compressing | None = None
@@ -327,8 +324,6 @@ class Settings(LoadSettings, BaseSettings):
     replication_factor: Annotated[int, Field(ge=1, le=5)] = 2
     """Number of nodes that hold each entry. While nodes have different values, as during a rolling update,
     the highest one applies."""
-    replication: Replication = "all"
-    """Deprecated and ignored: every write waits for its replicas."""
     min_members: Annotated[int, Field(ge=0, le=10_000)] = 0
     """Minimum number of nodes, below which nothing is served. Set it to a majority of the nodes if you prefer
     refusal to a minority that serves old values and begins counters anew."""

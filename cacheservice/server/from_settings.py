@@ -118,15 +118,6 @@ def log_strict_requirements(settings: Settings) -> None:
         _log.warning("strict consistency (%s) needs a data_dir to survive the loss of a majority", names)
 
 
-def log_deprecated_settings(settings: Settings) -> None:
-    """Warns of settings that are accepted only so that existing deployments still start."""
-    if "async" in (settings.replication, *(each.replication for each in settings.namespaces.values())):
-        _log.warning(
-            'replication = "async" no longer has an effect: it could bring replaced values back after a '
-            "crash, and gained no throughput. Every write waits for its replicas; remove the setting"
-        )
-
-
 def _policy(settings: NamespaceSettings, node: Settings) -> NamespacePolicy:
     is_strict = (settings.consistency or node.consistency) == "strict"
     journal = "write" if is_strict and node.data_dir else settings.journal or node.journal

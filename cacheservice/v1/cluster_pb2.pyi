@@ -134,7 +134,6 @@ class Member(_message.Message):
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
-    OUTLIVED_FIELD_NUMBER: _builtins.int
     CANDIDATE_SINCE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Its identity on the ring, 1 to 253 bytes; stays when the address changes."""
@@ -163,26 +162,20 @@ class Member(_message.Message):
     reason: _builtins.str
     """Human-readable reason for the state; empty between nodes."""
     virtual_nodes: _builtins.int
-    """Its points on the ring for each unit of weight, from 1. 0 from versions that do not announce it: they have
-    those of the whole ring.
-    """
+    """Its points on the ring for each unit of weight, from 1; 0 stands for Topology.virtual_nodes."""
     replication_factor: _builtins.int
-    """How many nodes are to hold each entry, by its own settings, from 1; 0 likewise. The highest among the
-    members in the ring is in force.
+    """How many nodes are to hold each entry, by its own settings, from 1; 0 stands for
+    Topology.replication_factor. The highest among the members in the ring is in force.
     """
     protocol: _builtins.int
-    """Its version of the protocol between nodes; 0 if it announces none."""
+    """Its version of the protocol between nodes."""
     snapshot: _builtins.int
     """Time of the snapshot that its process found at startup, in milliseconds since 1970; 0 without a snapshot."""
     candidate_since: _builtins.int
     """When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process has taken
-    the node id over from another one, and from versions that do not announce it. Of two processes with one id, the
-    one with the lower value counts, and then the one with the higher epoch.
+    the node id over from another one. Of two processes with one id, the one with the lower value counts, and then
+    the one with the higher epoch.
     """
-    @_builtins.property
-    def outlived(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """No longer used, and always empty."""
-
     def __init__(
         self,
         *,
@@ -202,12 +195,11 @@ class Member(_message.Message):
         replication_factor: _builtins.int = ...,
         protocol: _builtins.int = ...,
         snapshot: _builtins.int = ...,
-        outlived: _abc.Iterable[_builtins.int] | None = ...,
         candidate_since: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "outlived", b"outlived", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -431,7 +431,7 @@ class Operation(_message.Message):
 
     @_builtins.property
     def transaction(self) -> Global___Transaction:
-        """Redis commands. KeyOperation has no such field. A node that does not know it returns INVALID_ARGUMENT."""
+        """Redis commands. KeyOperation has no such field."""
 
     def __init__(
         self,
@@ -659,7 +659,6 @@ class ForwardRequest(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     HOPS_LEFT_FIELD_NUMBER: _builtins.int
-    UNREACHABLE_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
     REQUEST_IDS_FIELD_NUMBER: _builtins.int
     RETRY_WINDOWS_MS_FIELD_NUMBER: _builtins.int
@@ -668,10 +667,6 @@ class ForwardRequest(_message.Message):
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
-
-    @_builtins.property
-    def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """No longer used: the configuration says which nodes are excluded."""
 
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
@@ -690,14 +685,13 @@ class ForwardRequest(_message.Message):
         *,
         header: Global___PeerHeader | None = ...,
         hops_left: _builtins.int = ...,
-        unreachable: _abc.Iterable[_builtins.str] | None = ...,
         operations: _abc.Iterable[Global___Operation] | None = ...,
         request_ids: _abc.Iterable[_builtins.int] | None = ...,
         retry_windows_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -820,9 +814,7 @@ class ReplicaEntry(_message.Message):
 
     @_builtins.property
     def collection(self) -> Global___CollectionCopy:
-        """Present: the entry is a collection. `version` is 0 then, and `value` empty, so that nodes of versions that
-        know no collections refuse the copy.
-        """
+        """Present: the entry is a collection. `version` is 0 then, and `value` empty."""
 
     def __init__(
         self,
@@ -1391,7 +1383,6 @@ class ReadingRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     ABOVE_FIELD_NUMBER: _builtins.int
     FENCE_WITHIN_MS_FIELD_NUMBER: _builtins.int
-    TAGS_ONLY_FIELD_NUMBER: _builtins.int
     FENCES_FIELD_NUMBER: _builtins.int
     above: _builtins.int
     """A version that all later writes of the receiver must exceed."""
@@ -1399,8 +1390,6 @@ class ReadingRequest(_message.Message):
     """Milliseconds within which a fence may follow. The receiver sets ReplicaEntry.origin for that long, but for
     at most ten minutes.
     """
-    tags_only: _builtins.bool
-    """No longer set or read."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
@@ -1415,12 +1404,11 @@ class ReadingRequest(_message.Message):
         header: Global___PeerHeader | None = ...,
         above: _builtins.int = ...,
         fence_within_ms: _builtins.int = ...,
-        tags_only: _builtins.bool = ...,
         fences: _abc.Iterable[Global___Fence] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "fence_within_ms", b"fence_within_ms", "fences", b"fences", "header", b"header", "tags_only", b"tags_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "fence_within_ms", b"fence_within_ms", "fences", b"fences", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1472,9 +1460,7 @@ class Fence(_message.Message):
     spares_copied: _builtins.bool
     """True, with an empty prefix: it also spares those with regions = "copy"."""
     only_volatile: _builtins.bool
-    """True, with a tag: it spares exactly the strict namespaces and those with journal = "write".
-    spares_local is then set only for nodes that do not know this field.
-    """
+    """True, with a tag: it spares exactly the strict namespaces and those with journal = "write"."""
     spares_volatile: _builtins.bool
     """True: it covers only the strict namespaces and those with journal = "write"."""
     def __init__(
@@ -1641,10 +1627,7 @@ class ScanNodeRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     SCAN_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """No longer used."""
     term: _builtins.int
     """The term whose primaries list the entries, on all pages of the scan; 0 for the current one. A receiver that has
     since dropped such entries, or missed writes of them, lists itself as unreachable.
@@ -1667,12 +1650,11 @@ class ScanNodeRequest(_message.Message):
         header: Global___PeerHeader | None = ...,
         scan: _cache_pb2.ScanRequest | None = ...,
         unreachable: _abc.Iterable[_builtins.str] | None = ...,
-        ring_epoch: _builtins.int = ...,
         term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "scan", b"scan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "ring_epoch", b"ring_epoch", "scan", b"scan", "term", b"term", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "scan", b"scan", "term", b"term", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeVar, cast
 
-from google.protobuf.unknown_fields import UnknownFieldSet
-
 from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
@@ -25,7 +23,6 @@ WrittenRow = tuple[int, int, CacheServiceError | None]
 
 _MAX_TTL_MS: Final = round(MAX_TTL_SECONDS * 1_000)
 _MAX_PLAIN_LENGTH: Final = MAX_KEY_BYTES // 4
-_RESERVED_COMPRESSED_FIELD: Final = 5
 
 MAX_DISTINCT_ERRORS: Final = 100
 """Number of refused rows of a batch that get errors of their own; the others share one.
@@ -95,7 +92,6 @@ def entries(columns: pb.SetColumns, bounds: Bounds) -> Entries:
         raise InvalidArgument.of("values", f"as many as keys, {size}", str(len(values)))
     _check_durations("ttl_ms", ttl_ms, size)
     _check_durations("stale_ms", stale_ms, size)
-    _reject_compressed_values(columns)
     if (
         are_plain(found)
         and are_no_longer(values, bounds.max_value_bytes)
@@ -132,17 +128,6 @@ def are_no_longer(values: list[bytes], max_bytes: int) -> bool:
         if len(value) > max_bytes:
             return False
     return True
-
-
-def _reject_compressed_values(columns: pb.SetColumns) -> None:
-    """Raises InvalidArgument if the batch uses the reserved field that marked values as compressed.
-
-    Protobuf ignores unknown fields, so such values would be stored, and served, as if they were plain.
-    """
-    unknown = UnknownFieldSet(columns)
-    for index in range(len(unknown)):
-        if unknown[index].field_number == _RESERVED_COMPRESSED_FIELD and unknown[index].data:
-            raise InvalidArgument.of("compressed", "absent: values must be sent uncompressed", "present")
 
 
 def dictionaries_in(message: pb.CompressedValues) -> Sequence[pb.Dictionary]:

@@ -28,7 +28,6 @@ _STATES = {
     cluster_pb2.MEMBER_STATE_DEAD: State.DEAD,
 }
 _PHASES = {
-    cluster_pb2.MEMBER_PHASE_UNSPECIFIED: Phase.SERVING,
     cluster_pb2.MEMBER_PHASE_JOINING: Phase.JOINING,
     cluster_pb2.MEMBER_PHASE_WARMING: Phase.WARMING,
     cluster_pb2.MEMBER_PHASE_SERVING: Phase.SERVING,

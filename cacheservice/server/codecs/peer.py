@@ -56,13 +56,13 @@ _FENCE_FIELDS: Final[dict[FenceKind, tuple[str, ...]]] = {
     FenceKind.SHARED_TAG: ("tag", "spares_local"),
     FenceKind.SHARED_PREFIX: ("prefix", "spares_local"),
     FenceKind.UNCOPIED: ("prefix", "spares_local", "spares_copied"),
-    FenceKind.VOLATILE_TAG: ("tag", "spares_local", "only_volatile"),
+    FenceKind.VOLATILE_TAG: ("tag", "only_volatile"),
     FenceKind.DATABASE_0: ("tag",),
     FenceKind.SHARED_DATABASE_0: ("tag", "spares_local"),
     FenceKind.DURABLE_TAG: ("tag", "spares_volatile"),
     FenceKind.DURABLE_PREFIX: ("prefix", "spares_volatile"),
 }
-"""The field of the pattern, and the flags by field number. Older nodes refuse a new kind by its new field."""
+"""The field of the pattern, and the flags by field number. A new kind needs a new field, to be refused."""
 _FENCE_KINDS: Final = {(fields, kind in DATABASE_0_KINDS): kind for kind, fields in _FENCE_FIELDS.items()}
 
 

@@ -222,21 +222,18 @@ type Member struct {
 	Absences uint64 `protobuf:"varint,11,opt,name=absences,proto3" json:"absences,omitempty"`
 	// Human-readable reason for the state; empty between nodes.
 	Reason string `protobuf:"bytes,10,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Its points on the ring for each unit of weight, from 1. 0 from versions that do not announce it: they have
-	// those of the whole ring.
+	// Its points on the ring for each unit of weight, from 1; 0 stands for Topology.virtual_nodes.
 	VirtualNodes uint32 `protobuf:"varint,13,opt,name=virtual_nodes,json=virtualNodes,proto3" json:"virtual_nodes,omitempty"`
-	// How many nodes are to hold each entry, by its own settings, from 1; 0 likewise. The highest among the
-	// members in the ring is in force.
+	// How many nodes are to hold each entry, by its own settings, from 1; 0 stands for
+	// Topology.replication_factor. The highest among the members in the ring is in force.
 	ReplicationFactor uint32 `protobuf:"varint,14,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
-	// Its version of the protocol between nodes; 0 if it announces none.
+	// Its version of the protocol between nodes.
 	Protocol uint32 `protobuf:"varint,15,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// Time of the snapshot that its process found at startup, in milliseconds since 1970; 0 without a snapshot.
 	Snapshot uint64 `protobuf:"varint,16,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
-	// No longer used, and always empty.
-	Outlived []uint64 `protobuf:"fixed64,17,rep,packed,name=outlived,proto3" json:"outlived,omitempty"`
 	// When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process has taken
-	// the node id over from another one, and from versions that do not announce it. Of two processes with one id, the
-	// one with the lower value counts, and then the one with the higher epoch.
+	// the node id over from another one. Of two processes with one id, the one with the lower value counts, and then
+	// the one with the higher epoch.
 	CandidateSince uint64 `protobuf:"varint,18,opt,name=candidate_since,json=candidateSince,proto3" json:"candidate_since,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -382,13 +379,6 @@ func (x *Member) GetSnapshot() uint64 {
 		return x.Snapshot
 	}
 	return 0
-}
-
-func (x *Member) GetOutlived() []uint64 {
-	if x != nil {
-		return x.Outlived
-	}
-	return nil
 }
 
 func (x *Member) GetCandidateSince() uint64 {
@@ -716,7 +706,7 @@ var File_cacheservice_v1_cluster_proto protoreflect.FileDescriptor
 const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x1dcacheservice/v1/cluster.proto\x12\x0fcacheservice.v1\"\x11\n" +
-	"\x0fDescribeRequest\"\xba\x04\n" +
+	"\x0fDescribeRequest\"\xae\x04\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x122\n" +
@@ -734,9 +724,8 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\rvirtual_nodes\x18\r \x01(\rR\fvirtualNodes\x12-\n" +
 	"\x12replication_factor\x18\x0e \x01(\rR\x11replicationFactor\x12\x1a\n" +
 	"\bprotocol\x18\x0f \x01(\rR\bprotocol\x12\x1a\n" +
-	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12\x1a\n" +
-	"\boutlived\x18\x11 \x03(\x06R\boutlived\x12'\n" +
-	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\"\xd6\x02\n" +
+	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12'\n" +
+	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSinceJ\x04\b\x11\x10\x12R\boutlived\"\xd6\x02\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +

@@ -45,13 +45,13 @@ def serve(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]
         ("CACHESERVICE_MAX_MEMROY", "CACHESERVICE_MAX_MEMORY"),
         ("CACHESERVICE_MAXMEMORY", "CACHESERVICE_MAX_MEMORY"),
         ("CACHESERVICE_SEED", "CACHESERVICE_SEEDS"),
-        ("cacheservice_replication", ""),
+        ("cacheservice_vnodes", ""),
         ("CACHESERVICE_IMAGE", ""),
         ("CACHESERVICE_PORT", ""),
     ],
 )
 def test_variables_that_are_no_settings_are_found(variable: str, meant: str) -> None:
-    known = variable.upper() == "CACHESERVICE_REPLICATION"
+    known = variable.upper() == "CACHESERVICE_VNODES"
     assert unknown_variables({variable: "7"}) == ({} if known else {variable: meant})
 
 

@@ -81,15 +81,6 @@ async def test_batches_are_done_in_the_order_in_which_they_were_sent(start_node:
     assert first.ring_epoch > 0
 
 
-async def test_values_marked_as_compressed_are_not_stored_as_plain(start_node: StartNode) -> None:
-    request = writes(1, {"k": b"compressed"})
-    marker = pb.CompressedValues(positions=[0]).SerializeToString()
-    request.set.MergeFromString(bytes([5 << 3 | 2, len(marker)]) + marker)  # The reserved field 5.
-    written, read = await exchange(await start_node(), request, reads(2, "k"))
-    assert isinstance(from_status(written.refused), InvalidArgument)
-    assert list(read.get.outcomes) == [pb.GET_OUTCOME_MISS]
-
-
 def carrying(first: pb.ExchangeRequest, *more: pb.ExchangeRequest, **options: Any) -> pb.ExchangeRequest:
     message = pb.ExchangeRequest(more=more, **options)
     message.MergeFrom(first)

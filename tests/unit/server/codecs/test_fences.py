@@ -15,7 +15,7 @@ ENCODED = {
     FenceKind.SHARED_TAG: ("a", "0a0161 1807 2001"),
     FenceKind.SHARED_PREFIX: ("a", "120161 1807 2001"),
     FenceKind.UNCOPIED: ("", "1200 1807 2001 2801"),
-    FenceKind.VOLATILE_TAG: ("a", "0a0161 1807 2001 3001"),
+    FenceKind.VOLATILE_TAG: ("a", "0a0161 1807 3001"),
     FenceKind.DATABASE_0: ("", "0a00 1807"),
     FenceKind.SHARED_DATABASE_0: ("", "0a00 1807 2001"),
     FenceKind.DURABLE_TAG: ("a", "0a0161 1807 3801"),

@@ -59,7 +59,6 @@ export interface Member {
   replicationFactor: number;
   protocol: number;
   snapshot: bigint;
-  outlived: bigint[];
   candidateSince: bigint;
 }
 
@@ -153,7 +152,6 @@ function createBaseMember(): Member {
     replicationFactor: 0,
     protocol: 0,
     snapshot: 0n,
-    outlived: [],
     candidateSince: 0n,
   };
 }
@@ -219,16 +217,6 @@ export const Member: MessageFns<Member> = {
         throw new globalThis.Error("value provided for field message.snapshot of type uint64 too large");
       }
       writer.uint32(128).uint64(message.snapshot);
-    }
-    if (message.outlived.length !== 0) {
-      writer.uint32(138).fork();
-      for (const v of message.outlived) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field outlived of type fixed64 is too large");
-        }
-        writer.fixed64(v);
-      }
-      writer.join();
     }
     if (message.candidateSince !== 0n) {
       if (BigInt.asUintN(64, message.candidateSince) !== message.candidateSince) {
@@ -380,24 +368,6 @@ export const Member: MessageFns<Member> = {
             message.snapshot = reader.uint64() as bigint;
             continue;
           }
-          case 17: {
-            if (tag === 137) {
-              message.outlived.push(reader.fixed64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 138) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.outlived.push(reader.fixed64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
           case 18: {
             if (tag !== 144) {
               break;
@@ -441,7 +411,6 @@ export const Member: MessageFns<Member> = {
     message.replicationFactor = object.replicationFactor ?? 0;
     message.protocol = object.protocol ?? 0;
     message.snapshot = (object.snapshot !== undefined && object.snapshot !== null) ? BigInt(object.snapshot) : 0n;
-    message.outlived = object.outlived?.map((e) => BigInt(e)) || [];
     message.candidateSince = (object.candidateSince !== undefined && object.candidateSince !== null)
       ? BigInt(object.candidateSince)
       : 0n;
