@@ -1,56 +1,110 @@
-"""A rolling update from an earlier version of the nodes, and back."""
+"""Updates of a cluster with data, from the baseline commit to the present build."""
 
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
+from cacheservice import SyncClient
 from cacheservice.testing import ProcessCluster
-from tests.e2e.processes import PATIENT
+from tests.e2e.processes import PATIENT, settled
 from tests.e2e.test_elasticity import Load, drain
 
+BASELINE = "96c7c359fae8e944c0af5645d0d8599753b8c5b5"
+"""The commit to upgrade from.
+
+Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
+then name that commit here. Afterwards, this is the tag of the latest release.
+"""
+
 ROOT = Path(__file__).resolve().parents[2]
-EARLIER = "e782e0d"
-"""The commit to upgrade from; after a release, that of the latest one."""
+NAMESPACES = {
+    "order": {"journal": "write"},
+    # Two of the four namespaces in which `Load` writes.
+    "0": {"journal": "write"},
+    "1": {"journal": "second"},
+}
+FILLED = ("product", "order")
+
+
+def git(*arguments: str) -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, check=False)
 
 
 @pytest.fixture
-def earlier(tmp_path: Path) -> Path:
-    """The package as it was."""
-    folder = tmp_path / "earlier"
+def baseline(tmp_path: Path) -> Path:
+    """A folder with the package of the baseline commit."""
+    if git("rev-parse", "--is-shallow-repository").stdout.strip() != b"false":
+        pytest.skip("needs a clone with the whole history")
+    if git("merge-base", "--is-ancestor", BASELINE, "HEAD").returncode:
+        pytest.fail(f"the baseline {BASELINE} is not in the history of HEAD")
+    folder = tmp_path / "baseline"
     folder.mkdir()
-    packed = subprocess.run(
-        ["git", "archive", EARLIER, "cacheservice"], cwd=ROOT, capture_output=True, check=False
-    )
-    if packed.returncode:
-        pytest.skip(f"the history here does not reach back to {EARLIER}")
-    subprocess.run(["tar", "--extract", "--directory", folder], input=packed.stdout, check=True)
+    packed = git("archive", BASELINE, "cacheservice").stdout
+    subprocess.run(["tar", "--extract", "--directory", folder], input=packed, check=True)
     return folder
 
 
-@pytest.fixture
-def cluster(tmp_path: Path, earlier: Path) -> Iterator[ProcessCluster]:
-    cluster = ProcessCluster(3, *PATIENT, source=earlier, folder=tmp_path)
-    yield cluster
-    cluster.stop()
+def start(folder: Path, source: Path | None) -> ProcessCluster:
+    """Starts three nodes of a build; None stands for the present one. All builds share one data_dir."""
+    logs, data = folder / ("baseline-logs" if source else "logs"), folder / "data"
+    return settled(
+        ProcessCluster(3, *PATIENT, source=source, folder=logs, data_dir=data, namespaces=NAMESPACES)
+    )
 
 
-async def test_an_update_and_its_undoing_are_not_noticed(cluster: ProcessCluster, earlier: Path) -> None:
-    load = Load(cluster.addresses)
+def values_of(prefix: str) -> dict[str, bytes]:
+    return {f"{prefix}:{number}": b"value %d" % number for number in range(100)}
 
-    def replace(*, by: Path | None) -> None:
-        for node in cluster.running:
-            drain(node)
-            cluster.add(node.node_id, source=by)
-        cluster.wait_converged()
 
-    def update_and_undo() -> None:
-        replace(by=None)
-        assert {member.protocol for member in cluster.running[0].topology().members} == {2}
-        replace(by=earlier)
+def fill(cluster: ProcessCluster, prefixes: Iterable[str]) -> None:
+    """Under each prefix, stores values, a counter and a hash, and deletes and invalidates an entry."""
+    with SyncClient(cluster.addresses, timeout=30) as cache:
+        for prefix in prefixes:
+            cache.set_many(values_of(prefix))
+            cache.set(f"{prefix}:expiring", b"later", ttl=3_600)
+            cache.incr(f"{prefix}:counter", 7)
+            cache.hash(f"{prefix}:hash").set({"name": b"Ada"})
+            cache.set(f"{prefix}:deleted", b"old")
+            cache.delete(f"{prefix}:deleted")
+            cache.set(f"{prefix}:invalidated", b"old", tags=[prefix])
+            cache.invalidate_tag(prefix)
 
-    await load.during(update_and_undo)
-    await load.check([node.address for node in cluster.running])
+
+def check(cluster: ProcessCluster, prefixes: Iterable[str]) -> None:
+    """Reads what `fill` has left."""
+    with SyncClient(cluster.addresses, timeout=30) as cache:
+        for prefix in prefixes:
+            values = values_of(prefix) | {f"{prefix}:expiring": b"later", f"{prefix}:counter": b"7"}
+            assert cache.get_many([*values, f"{prefix}:deleted", f"{prefix}:invalidated"]) == values
+            assert cache.hash(f"{prefix}:hash").all() == {"name": b"Ada"}
+
+
+async def test_a_rolling_update_and_its_rollback_are_not_noticed(tmp_path: Path, baseline: Path) -> None:
+    def update_and_roll_back() -> None:
+        for source in (None, baseline):
+            for node in cluster.running:
+                drain(node)
+                cluster.add(node.node_id, source=source)
+            cluster.wait_converged()
+            check(cluster, FILLED)
+
+    with start(tmp_path, baseline) as cluster:
+        fill(cluster, FILLED)
+        load = Load(cluster.addresses)
+        await load.during(update_and_roll_back)
+        await load.check(cluster.addresses)
+
+
+def test_the_snapshots_and_journals_of_the_baseline_are_restored(tmp_path: Path, baseline: Path) -> None:
+    """In a rolling update, the other nodes would make up for files that a node misreads."""
+    with start(tmp_path, baseline) as cluster:
+        fill(cluster, FILLED)
+        for node in cluster.nodes:
+            node.snapshot()
+        fill(cluster, ["order:journaled"])
+    with start(tmp_path, None) as cluster:
+        check(cluster, [*FILLED, "order:journaled"])
