@@ -103,7 +103,6 @@ Jitter = Annotated[float, Field(ge=0, le=0.9, allow_inf_nan=False)]
 
 
 Consistency = Literal["default", "strict"]
-Replication = Literal["all", "async"]
 Journaling = Literal["none", "second", "write"]
 Compressing = Literal["off", "dictionary"]
 RegionMode = Literal["local", "invalidate", "copy"]
@@ -189,8 +188,6 @@ class NamespaceSettings(InheritedSettings):
     share: Annotated[float, Field(ge=0, le=MAX_SHARES, allow_inf_nan=False)] = 0
     """Fraction of max_memory that is reserved for the namespace, and is also its limit; 0 for none. A
     namespace whose consistency is not the node's always has a share, by default 0.1."""
-    replication: Replication | None = None
-    """Deprecated and ignored: every write waits for its replicas."""
     regions: RegionMode = "local"
     """What a write does in the other regions: nothing, remove the key, or store the value."""
 
@@ -318,8 +315,6 @@ class Settings(InheritedSettings, BaseSettings):
     replication_factor: Annotated[int, Field(ge=1, le=5)] = 2
     """Number of nodes that hold each entry. While nodes have different values, as during a rolling update,
     the highest one applies."""
-    replication: Replication = "all"
-    """Deprecated and ignored: every write waits for its replicas."""
     min_members: Annotated[int, Field(ge=0, le=10_000)] = 0
     """Minimum number of nodes, below which nothing is served. Set it to a majority of the nodes if you prefer
     refusal to a minority that serves old values and begins counters anew."""
