@@ -610,9 +610,9 @@ class Client(Commands[Value]):
             async for entry in cache.scan("user:"):
                 print(entry.key, entry.size)
 
-        Entries contain their value only with `values`. They are fetched page by page, each page within
-        `timeout`. An entry that exists during the whole scan is listed once. If nodes do not respond, some of
-        their entries may be missing; the scan's `unreachable` names those nodes.
+        Entries contain their value only with `values`. An entry that exists during the whole scan is listed
+        once, even if nodes fail or join. A page of entries may take 10 seconds more than `timeout`. If no
+        replica can stand in for a node, its entries are left out, and the scan's `unreachable` names it.
         """
         return Scan(self.scan_page, prefix, values, self._values)
 

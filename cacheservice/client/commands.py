@@ -83,7 +83,7 @@ _NO_COPIES = nullcontext()
 MAX_KEYS_IN_FLIGHT = 20_000
 """Maximum number of keys of one call that are in flight at a time."""
 EXPORT_SECONDS = 10.0
-"""Time in addition to the timeout for which a page of an export waits for a failover or a busy node."""
+"""Time in addition to the timeout for which a page of an export or scan waits for a failover or busy node."""
 
 Item = TypeVar("Item")
 ErrorsByKey = dict[str, CacheServiceError]
@@ -645,28 +645,33 @@ class Commands(ABC, Generic[Value]):
     async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
         """Requests one page of a scan of the cluster's entries; `scan` calls this repeatedly."""
         with self._telemetry.span("scan"):
-            return await self._call(
-                lambda node, timeout: node.cache.Scan(request, timeout=timeout), idempotent=True
-            )
+            return await self._page(lambda node, timeout: node.cache.Scan(request, timeout=timeout))
 
     async def export_page(self, request: pb.ExportRequest, node_id: str = "") -> pb.ExportResponse:
         """Requests one page of an export, preferably from that node; `export` calls this repeatedly."""
-        deadline = self.nodes.time() + EXPORT_SECONDS
         with self._telemetry.span("export"):
-            while True:
-                placement = self.placement
-                try:
-                    return await self._call(
-                        lambda node, timeout: node.cache.Export(request, timeout=timeout),
-                        idempotent=True,
-                        first=placement.address_of(node_id) if placement else None,
-                        extra_seconds=max(0, deadline - self.nodes.time()),
-                    )
-                except Overloaded as error:
-                    pause = max(0.05, float(error.metadata.get("retry_after_ms", 0)) / 1_000)
-                    if self.nodes.time() + pause > deadline:
-                        raise
-                await self.nodes.channel_type.sleep(pause)
+            return await self._page(
+                lambda node, timeout: node.cache.Export(request, timeout=timeout), node_id
+            )
+
+    async def _page(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Response]], node_id: str = ""
+    ) -> Response:
+        deadline = self.nodes.time() + EXPORT_SECONDS
+        while True:
+            placement = self.placement
+            try:
+                return await self._call(
+                    rpc,
+                    idempotent=True,
+                    first=placement.address_of(node_id) if placement else None,
+                    extra_seconds=max(0, deadline - self.nodes.time()),
+                )
+            except Overloaded as error:
+                pause = max(0.05, float(error.metadata.get("retry_after_ms", 0)) / 1_000)
+                if self.nodes.time() + pause > deadline:
+                    raise
+            await self.nodes.channel_type.sleep(pause)
 
     # Messages
 

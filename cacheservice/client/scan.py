@@ -16,7 +16,7 @@ PAGE_SIZE = 1_000
 
 
 class _Pages(Generic[Value]):
-    """The state of one scan: the next request, the rest of the page, and the nodes that did not respond.
+    """The state of one scan: the next request, the rest of the page, and the nodes that are missing.
 
     It is kept here and not in a generator, which an error or a cancellation would end as if it were complete.
     """
@@ -29,7 +29,7 @@ class _Pages(Generic[Value]):
         self._token: str | None = ""
         self._entries: deque[pb.EntryInfo] = deque()
         self.unreachable: tuple[str, ...] = ()
-        """Nodes that have not responded so far. Their entries may be missing."""
+        """Nodes whose entries may be missing so far."""
 
     @property
     def next(self) -> pb.ScanRequest | None:

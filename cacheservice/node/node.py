@@ -19,8 +19,8 @@ from cacheservice.node.cluster.peers import ClusterView, Peers
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Transport
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.export.exporter import Exporter
+from cacheservice.node.export.listing import Listing
 from cacheservice.node.forwarder import Forwarder
-from cacheservice.node.listing import Listing
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox.messages import Action, RegionsConfig, RegionTransport, Request, Response
 from cacheservice.node.primary import Primary
@@ -135,7 +135,7 @@ class Node:
             node_id, shard, ownership, transfer, self._is_handoff_paused, self._on_progress
         )
         self.flusher = self.invalidations.flusher
-        self.listing = Listing(node_id, shard, self.sweeps, clock, ownership, agreement, self.handoff)
+        self.listing = Listing(node_id, shard, clock, ownership, agreement)
         self.exporter = Exporter(node_id, shard, clock, ownership, lambda: self.is_restoring)
         self.hot_replicas = HotReplicas(node_id, shard, ownership, transfer)
         self._spare_replicas = SpareReplicas(shard, self.handoff.is_spare)
@@ -254,9 +254,13 @@ class Node:
         return self.handoff.left_behind()
 
     def lost_nodes(self) -> list[str]:
-        """Returns the nodes that died recently, if they may have held all copies of an entry."""
-        dead = self.invalidations.recently_dead()
-        return dead if len(dead) >= self.ring.replication_factor else []
+        """Returns the nodes that died recently, if they may have held all copies of an entry.
+
+        Unreachable nodes count too, because their entries can be given up before gossip declares them dead.
+        """
+        gone = {each.node_id for each in self.ring.members if each.node_id in self.agreement.unreachable}
+        gone.update(self.invalidations.recently_dead())
+        return sorted(gone) if len(gone) >= self.ring.replication_factor else []
 
     def set_view(self, view: ClusterView) -> None:
         """Passes a change of the gossip membership on to routing, load limits and the agreement."""
@@ -332,7 +336,6 @@ class Node:
             ownership.first_version,
             lambda key: (is_unbroken and ownership.is_holder(key)) or ownership.has_missed_no_write(key),
         )
-        self.listing.term_ended(before)
         self.exporter.term_began()
         if self.node_id in before.members and not is_unbroken:
             self.events.missed_writes()

@@ -419,7 +419,7 @@ class NodeServer:
         """Creates the servicers, and returns their methods by path."""
         settings, node, clock = self._settings, self._node, self._clock
         admission, slow_calls = self._admission, self._telemetry.slow_calls
-        cluster_scan = ClusterScan(settings.node_id, node, self._transport, settings.max_message_bytes, clock)
+        cluster_scan = ClusterScan(node, self._transport, settings.max_message_bytes)
         exports = ClusterExport(node, self._transport.export, settings.max_message_bytes)
         self._watches = Watches(
             settings.node_id,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from secrets import token_bytes
+from functools import partial
+from typing import TypeVar
 
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -18,6 +19,27 @@ ATTEMPT_MS = 2_000
 RETRY_MS = 100
 _MIN_ROW_BYTES = 8
 """The least that a row with a column takes of a page. So a page uses at most a second of a caller's rate."""
+
+T = TypeVar("T")
+
+
+async def from_primary(
+    node: Node, cursor: Cursor, ask: Callable[[str, int], Awaitable[T]], deadline: int
+) -> T:
+    """Returns `ask(node id, timeout in ms)` for the next page's node. If that fails, waits for another.
+
+    Raises NoOwnerReachable or NotReady at the deadline, and EntriesLost and Overloaded like `Exporter.fill`.
+    """
+    while True:
+        await node.listing.configuration(deadline)
+        try:
+            return await ask(
+                node.exporter.next_node(cursor), min(ATTEMPT_MS, max(1, deadline - node.now_ms()))
+            )
+        except (PeerUnreachable, NotReady) as error:
+            if deadline - node.now_ms() <= 2 * RETRY_MS:
+                raise NoOwnerReachable(f"the export or scan cannot continue: {error}") from None
+            await node.listing.wait(node.now_ms() + RETRY_MS)
 
 
 class ClusterExport:
@@ -34,26 +56,24 @@ class ClusterExport:
         self._page_bytes = min(PAGE_BYTES, max_response_bytes // 2)
 
     async def page(self, request: ExportRequest, timeout_ms: int, rows_per_second: int = 0) -> codec.Page:
-        """Returns the next page for a checked request. If its primary fails, waits for the next one."""
+        """Returns the next page for a checked request. Raises like `from_primary`."""
         node = self._node
         deadline = node.now_ms() + timeout_ms * 4 // 5  # Leaves time to tell the caller why.
-        while True:
-            await node.listing.configuration(0, deadline)
-            request.page_token = request.page_token or self._first_token(request, rows_per_second)
-            primary = node.exporter.next_node(codec.cursor_of(request))
-            try:
-                if primary == node.node_id:
-                    page = await self.local_page(request)
-                else:
-                    left_ms = max(1, deadline - node.now_ms())
-                    page = codec.Page(await self._forward(primary, request, min(ATTEMPT_MS, left_ms)))
-            except (PeerUnreachable, NotReady) as error:
-                if deadline - node.now_ms() <= 2 * RETRY_MS:
-                    raise NoOwnerReachable(f"the export cannot continue: {error}") from None
-                await node.listing.wait(node.now_ms() + RETRY_MS)
-            else:
-                page.head.ring_epoch = node.ring_epoch()
-                return page
+        if not request.page_token:
+            await node.listing.configuration(deadline)
+            first = node.exporter.first_cursor(
+                request.prefix, request.partition, request.partition_count or 1
+            )
+            first.rows_per_second = rows_per_second
+            request.page_token = codec.token_of(first)
+        page = await from_primary(node, codec.cursor_of(request), partial(self._page_of, request), deadline)
+        page.head.ring_epoch = node.ring_epoch()
+        return page
+
+    async def _page_of(self, request: ExportRequest, node_id: str, timeout_ms: int) -> codec.Page:
+        if node_id == self._node.node_id:
+            return await self.local_page(request)
+        return codec.Page(await self._forward(node_id, request, timeout_ms))
 
     async def local_page(self, request: ExportRequest) -> codec.Page:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
@@ -63,19 +83,3 @@ class ClusterExport:
         writer = PageWriter(self._node.shard, list(request.columns), list(request.kinds), size)
         await exporter.fill(cursor, writer)
         return codec.page(writer, cursor, exporter.next_node(cursor))
-
-    def _first_token(self, request: ExportRequest, rows_per_second: int) -> bytes:
-        node, prefix = self._node, request.prefix
-        unread = node.exporter.ranges_of(prefix, request.partition, request.partition_count or 1)
-        history = node.ownership.configuration.history
-        return codec.token_of(
-            Cursor(
-                token_bytes(codec.ID_BYTES),
-                prefix,
-                request.allow_partial,
-                history,
-                unread,
-                False,
-                rows_per_second,
-            )
-        )

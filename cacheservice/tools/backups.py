@@ -38,14 +38,12 @@ from cacheservice.tools.importers.copier import call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import cluster_pb2
 from cacheservice.wire import from_status
 
 SETTLE_SECONDS = 30.0
-"""How long a backup waits for nodes that are joining, warming, leaving or suspected."""
+"""How long a backup waits for nodes whose entries no replica can list."""
 
 _POLL_SECONDS = 0.2
-_SETTLED = (cluster_pb2.MEMBER_STATE_ALIVE, cluster_pb2.MEMBER_STATE_LEFT, cluster_pb2.MEMBER_STATE_DEAD)
 
 RETRY_SECONDS = (0.1, 0.5, 2.0, 5.0)
 """Delays between the retries of writes that failed with a transient error."""
@@ -114,66 +112,34 @@ class Backup:
         Raises IncompleteBackup, CacheServiceError or OSError. The file then has no footer, and cannot be
         restored.
         """
-        before = await self._settled_topology()
-        header = Header(cluster_id=before.cluster_id, prefix=self._prefix, began_ms=self._clock.wall_ms())
+        topology = await self._client.nodes.topology()
+        header = Header(cluster_id=topology.cluster_id, prefix=self._prefix, began_ms=self._clock.wall_ms())
         writer = BackupWriter(self._file, header)
         request = pb.ScanRequest(prefix=self._prefix, page_size=self._limiter.batch_size, include_values=True)
         while True:
             await self._limiter.wait(request.page_size)
-            self._check_stopped()
-            # Taken before the call, so that no entry lives longer than it would have.
-            wall_ms = self._clock.wall_ms()
-            page = await call_with_retries(partial(self._client.scan_page, request))
-            if page.unreachable:
-                raise IncompleteBackup(f"the entries of {', '.join(page.unreachable)} could not all be read")
-            await asyncio.to_thread(writer.add, BackupPage(wall_ms, page.entries))
+            page, request.page_token = await self._complete_page(request)
+            await asyncio.to_thread(writer.add, page)
             self.tally.imported = writer.entries
             on_page()
-            request.page_token = page.next_page_token
             if not request.page_token:
                 break
-        # A node that was restarted before its turn would have listed only a part of its entries.
-        if changed := _live_processes(before) - _live_processes(
-            await call_with_retries(self._client.nodes.topology)
-        ):
-            names = ", ".join(sorted(node_id for node_id, _, _ in changed))
-            raise IncompleteBackup(f"{names} stopped, restarted or did not respond during the backup")
         writer.finish()
         self.size = writer.size
 
-    async def _settled_topology(self) -> cluster_pb2.Topology:
-        """Returns the topology once no node is joining, warming, leaving or suspected.
-
-        Raises IncompleteBackup after SETTLE_SECONDS: a scan could miss entries of such a node.
-        """
+    async def _complete_page(self, request: pb.ScanRequest) -> tuple[BackupPage, str]:
+        """Returns a page and the next token. Asks again for SETTLE_SECONDS if entries are missing."""
         give_up_at = time.monotonic() + SETTLE_SECONDS
-        while True:
-            topology = await self._client.nodes.topology()
-            unsettled = [member for member in topology.members if member.state not in _SETTLED]
-            if not unsettled:
-                return topology
+        while not self._is_stopped:
+            # Taken before the call, so that no entry lives longer than it would have.
+            wall_ms = self._clock.wall_ms()
+            page = await call_with_retries(partial(self._client.scan_page, request))
+            if not page.unreachable:
+                return BackupPage(wall_ms, page.entries), page.next_page_token
             if time.monotonic() >= give_up_at:
-                raise IncompleteBackup(", ".join(map(_state_of, unsettled)))
-            self._check_stopped()
+                raise IncompleteBackup(f"the entries of {', '.join(page.unreachable)} could not all be read")
             await asyncio.sleep(_POLL_SECONDS)
-
-    def _check_stopped(self) -> None:
-        if self._is_stopped:
-            raise IncompleteBackup("it was stopped")
-
-
-def _state_of(member: cluster_pb2.Member) -> str:
-    state = cluster_pb2.MemberState.Name(member.state).removeprefix("MEMBER_STATE_").lower()
-    return f"{member.node_id} is {state}"
-
-
-def _live_processes(topology: cluster_pb2.Topology) -> set[tuple[str, int, int]]:
-    """Returns (node id, epoch, absences) of each live member. A restart or an outage changes the tuple."""
-    return {
-        (member.node_id, member.epoch, member.absences)
-        for member in topology.members
-        if member.state == cluster_pb2.MEMBER_STATE_ALIVE
-    }
+        raise IncompleteBackup("it was stopped")
 
 
 class Restore:

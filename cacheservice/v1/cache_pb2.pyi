@@ -2599,8 +2599,8 @@ class ScanResponse(_message.Message):
 
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Nodes whose entries may be missing: they were unreachable, or handed entries off during the scan. Restart the
-        scan to list those entries.
+        """Nodes whose entries may be missing from the scan so far: no replica could stand in for them, or they are still
+        restoring a snapshot. Empty if nothing is missing.
         """
 
     def __init__(

@@ -259,8 +259,10 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Scan(self, request, context):
-        """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
-        the pages are read may or may not appear; all others appear exactly once.
+        """Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
+        entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
+        once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+        RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -140,8 +140,10 @@ class CacheServiceStub:
     InvalidatePrefix: _grpc.UnaryUnaryMultiCallable[_cache_pb2.InvalidatePrefixRequest, _cache_pb2.InvalidatePrefixResponse]
     """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
     Scan: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ScanRequest, _cache_pb2.ScanResponse]
-    """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
-    the pages are read may or may not appear; all others appear exactly once.
+    """Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
+    entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
+    once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+    RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
     """
     Export: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ExportRequest, _cache_pb2.ExportResponse]
     """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
@@ -220,8 +222,10 @@ class CacheServiceAsyncStub(CacheServiceStub):
     InvalidatePrefix: _aio.UnaryUnaryMultiCallable[_cache_pb2.InvalidatePrefixRequest, _cache_pb2.InvalidatePrefixResponse]  # type: ignore[assignment]
     """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
     Scan: _aio.UnaryUnaryMultiCallable[_cache_pb2.ScanRequest, _cache_pb2.ScanResponse]  # type: ignore[assignment]
-    """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
-    the pages are read may or may not appear; all others appear exactly once.
+    """Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
+    entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
+    once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+    RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
     """
     Export: _aio.UnaryUnaryMultiCallable[_cache_pb2.ExportRequest, _cache_pb2.ExportResponse]  # type: ignore[assignment]
     """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
@@ -393,8 +397,10 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.ScanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.ScanResponse, _abc.Awaitable[_cache_pb2.ScanResponse]]:
-        """Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
-        the pages are read may or may not appear; all others appear exactly once.
+        """Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
+        entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
+        once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+        RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
         """
 
     @_abc_1.abstractmethod

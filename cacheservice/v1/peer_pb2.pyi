@@ -1590,7 +1590,7 @@ Global___ExportNodeRequest: _TypeAlias = ExportNodeRequest  # noqa: Y015
 
 @_typing.final
 class ExportCursor(_message.Message):
-    """The contents of an export's page token."""
+    """The contents of the page token of an export, and in base64 of a scan."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1598,21 +1598,23 @@ class ExportCursor(_message.Message):
     FOUNDED_FIELD_NUMBER: _builtins.int
     LOST_IN_FIELD_NUMBER: _builtins.int
     BOUNDS_FIELD_NUMBER: _builtins.int
-    INCOMPLETE_FIELD_NUMBER: _builtins.int
     ROWS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
     export_id: _builtins.bytes
     """16 random bytes, by which nodes find their index for the export."""
     founded: _builtins.int
     """The version at which the cluster was founded."""
     lost_in: _builtins.int
     """Configuration.lost_in at the export's start."""
-    incomplete: _builtins.bool
-    """Whether entries may have been left out."""
     rows_per_second: _builtins.int
     """The caller's rate limit at the export's start, which bounds the pages; 0 for none."""
     @_builtins.property
     def bounds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The start and end of up to 1,024 unread ranges, ascending: guarantee (1 byte), ring position (8 bytes), key."""
+
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Nodes whose entries may have been left out."""
 
     def __init__(
         self,
@@ -1621,12 +1623,12 @@ class ExportCursor(_message.Message):
         founded: _builtins.int = ...,
         lost_in: _builtins.int = ...,
         bounds: _abc.Iterable[_builtins.bytes] | None = ...,
-        incomplete: _builtins.bool = ...,
         rows_per_second: _builtins.int = ...,
+        missing: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "incomplete", b"incomplete", "lost_in", b"lost_in", "rows_per_second", b"rows_per_second"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "lost_in", b"lost_in", "missing", b"missing", "rows_per_second", b"rows_per_second"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1640,39 +1642,31 @@ class ScanNodeRequest(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     SCAN_FIELD_NUMBER: _builtins.int
-    UNREACHABLE_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """No longer used."""
+    POSITION_FIELD_NUMBER: _builtins.int
     term: _builtins.int
-    """The term whose primaries list the entries, on all pages of the scan; 0 for the current one. A receiver that has
-    since dropped such entries, or missed writes of them, lists itself as unreachable.
-    """
+    """For Redis's integer cursor: the term in which the receiver must serve. Otherwise 0."""
+    position: _builtins.int
+    """With a term: where the page begins in the receiver's store. next_page_token is then a position in decimal."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver."""
 
     @_builtins.property
     def scan(self) -> _cache_pb2.ScanRequest:
-        """Which page, of the receiver alone."""
-
-    @_builtins.property
-    def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Unreachable nodes. The next owner lists the entries of which they are the primary."""
+        """Which page. It has a page_token unless there is a term."""
 
     def __init__(
         self,
         *,
         header: Global___PeerHeader | None = ...,
         scan: _cache_pb2.ScanRequest | None = ...,
-        unreachable: _abc.Iterable[_builtins.str] | None = ...,
-        ring_epoch: _builtins.int = ...,
         term: _builtins.int = ...,
+        position: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "scan", b"scan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "ring_epoch", b"ring_epoch", "scan", b"scan", "term", b"term", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "position", b"position", "scan", b"scan", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

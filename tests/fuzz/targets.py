@@ -34,6 +34,7 @@ from cacheservice.rpc.http2.frames import (
 from cacheservice.rpc.http2.headers import END, request_headers
 from cacheservice.rpc.http2.server import Server
 from cacheservice.server.codecs import columns, decode, encode, gossip, peer, replication, watch
+from cacheservice.server.codecs.export import scan_cursor_of
 from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
@@ -119,7 +120,8 @@ def talk(message: peer_pb2.GossipRequest) -> None:
 
 
 def scan(message: pb.ScanRequest) -> None:
-    decode.scan(message)
+    decode.page_of_scan(message)
+    scan_cursor_of(message)
 
 
 def watching(message: pb.WatchRequest) -> None:

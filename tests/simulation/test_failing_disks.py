@@ -224,7 +224,7 @@ def test_a_node_with_a_slow_disk_coordinates_but_lags_until_it_has_saved_its_fen
         node.shard.journal.is_slow = True
         world.disks.hung.add("n1")
         await asyncio.sleep(2)
-        assert (await node.listing.configuration(0, node.now_ms())).members == {"n2", "n3"}
+        assert (await node.listing.configuration(node.now_ms())).members == {"n2", "n3"}
         assert world.nodes["n2"].node.agreement.failing_disks == {"n1"}
         await node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
         node.shard.journal.is_slow = False

@@ -1,1 +1,1 @@
-"""Exports of entries as columns, in an order that is the same on every node."""
+"""Lists entries for exports and scans, in an order that is the same on every node."""

@@ -1,4 +1,4 @@
-"""A node's part of an export.
+"""A node's part of an export or a scan.
 
 All progress is in the caller's cursor: the ranges of sort keys that are still unread. The primary of the
 first range reads its own parts of these, and removes them from the cursor. So no key comes twice, whichever
@@ -8,15 +8,16 @@ node continues. Indexes are only caches, which any node rebuilds from the cursor
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from secrets import token_bytes
+from typing import NamedTuple, Protocol
 
 from cacheservice.clock import Clock
 from cacheservice.errors import EntriesLost, NotReady, Overloaded
-from cacheservice.node.cluster.ownership import Holders, Ownership
-from cacheservice.node.export.columns import PageWriter
+from cacheservice.node.cluster.ownership import Holders, Layout, Ownership
 from cacheservice.node.export.index import KeyIndex, bound_at, point_of
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
@@ -27,6 +28,8 @@ INDEX_BYTES = 16 << 20
 INDEX_BYTES_PER_ENTRY = 2
 """The same for each stored entry, if that is more, so that the number of passes is bounded."""
 MAX_EXPORTS = 32
+"""Maximum number of indexes for exports. Scans have as many of their own."""
+ID_BYTES = 16
 MAX_RANGES = 1_024
 """Maximum number of ranges in a cursor."""
 PAGE_MS = 50
@@ -34,7 +37,7 @@ PAGE_MS = 50
 SLICE_KEYS = 512
 """Number of keys, or elements of collections, after which other tasks run."""
 IDLE_MS = 2_000
-"""Time without a request after which an index gives way to a new export."""
+"""Time without a request after which an index gives way to another one."""
 EXPIRY_SECONDS = 30
 """Time without a request after which an index is dropped."""
 _STEP_KEYS = 4
@@ -47,20 +50,64 @@ class Cursor:
 
     export_id: bytes
     prefix: str
-    allows_partial: bool
     history: tuple[int, int]
     """`Configuration.history` at the export's start."""
     unread: deque[tuple[bytes, bytes]]
     """Ascending, disjoint ranges of sort keys, each from its start to before its end."""
-    is_incomplete: bool = False
+    missing: tuple[str, ...] = ()
+    """Nodes whose entries may have been left out so far."""
     rows_per_second: int = 0
     """The caller's rate limit; 0 for none."""
+    allows_partial: bool = False
+    is_scan: bool = False
+    """Scans are often abandoned after a page, so their indexes give way sooner."""
+
+
+class Page(Protocol):
+    """Collects the entries of a response: a `PageWriter` as columns, an `EntryPage` as they are."""
+
+    is_full: bool
+
+    @property
+    def rows(self) -> int: ...
+
+    def add(self, found: dict[bytes, bytes], start: bytes, end: bytes, now: int) -> bytes: ...
+
+    def write_contents(self, wall_ms: int, /) -> Iterable[int]: ...
+
+
+class _Name(NamedTuple):
+    export_id: bytes
+    prefix: str
+    is_scan: bool
 
 
 class _Cached(NamedTuple):
     keys: KeyIndex
     used_at: int
     expiry: asyncio.TimerHandle
+
+
+class _Spans:
+    """The ring of one guarantee as a node sees it. Neighbouring arcs that it treats alike form one span.
+
+    In a small store, an export spends its time on spans, and not on keys.
+    """
+
+    def __init__(self, layout: Layout, node_id: str) -> None:
+        self.ends: list[int] = []
+        self.holders: list[Holders] = []
+        """Those of each span's first arc."""
+        position, last = 0, None
+        while position < 1 << 64:
+            holders, position = layout.arc_at(position)
+            kind = holders.primary == node_id, bool(holders.primary), bool(holders.in_sync)
+            if kind == last:
+                self.ends[-1] = position
+            else:
+                self.ends.append(position)
+                self.holders.append(holders)
+            last = kind
 
 
 class Exporter:
@@ -79,8 +126,12 @@ class Exporter:
         self._ownership = ownership
         self._is_restoring = is_restoring
         self._turn = asyncio.Lock()
-        self._indexes: dict[tuple[bytes, str], _Cached] = {}
-        """By export id and prefix, the least recently used first."""
+        self._indexes: dict[_Name, _Cached] = {}
+        """The least recently used first."""
+        self._spans: dict[int, _Spans] = {}
+        """By guarantee, for this term."""
+        self._missing_holders: set[str] | None = None
+        """`Configuration.missing_holders` of this term, once it was needed."""
 
     @property
     def index_bytes(self) -> int:
@@ -88,24 +139,31 @@ class Exporter:
 
     def term_began(self) -> None:
         """Drops the indexes, which lack the keys that this node has taken over."""
+        self._spans.clear()
+        self._missing_holders = None
         for name in list(self._indexes):
             self._drop(name)
 
-    def ranges_of(self, prefix: str, partition: int, partitions: int) -> deque[tuple[bytes, bytes]]:
-        """Returns a partition's range for each guarantee, since their primaries can differ."""
+    def first_cursor(self, prefix: str, partition: int = 0, partitions: int = 1) -> Cursor:
+        """Returns a cursor with the partition's range for each guarantee, since primaries can differ."""
         namespaces = self._shard.namespaces
         used = {namespaces.of(prefix).guarantee} if ":" in prefix else set(namespaces.guarantees)
         if Guarantee.STRICT not in self._ownership.configuration.placements:
             used.discard(Guarantee.STRICT)  # No such key has been accepted yet.
         start, end = (partition << 64) // partitions, (partition + 1 << 64) // partitions
-        return deque((bound_at((each << 64) + start), bound_at((each << 64) + end)) for each in sorted(used))
+        unread = deque(
+            (bound_at((each << 64) + start), bound_at((each << 64) + end)) for each in sorted(used)
+        )
+        return Cursor(token_bytes(ID_BYTES), prefix, self._ownership.configuration.history, unread)
 
     def next_node(self, cursor: Cursor) -> str:
         """Returns the node that must fill the next page: this one if the range has no primary."""
-        primary = self._arc_at(point_of(cursor.unread[0][0]))[0].primary if cursor.unread else ""
-        return primary or self._node_id
+        if not cursor.unread:
+            return self._node_id
+        guarantee, position = divmod(point_of(cursor.unread[0][0]), 1 << 64)
+        return self._ownership.layout(Guarantee(guarantee)).arc_at(position)[0].primary or self._node_id
 
-    async def fill(self, cursor: Cursor, page: PageWriter) -> None:
+    async def fill(self, cursor: Cursor, page: Page) -> None:
         """Adds entries to the page, and advances the cursor. After an error, both must be discarded.
 
         Raises EntriesLost if entries are lost, Overloaded if there are too many exports, and NotReady
@@ -117,9 +175,10 @@ class Exporter:
             if not ownership.is_serving() or self.next_node(cursor) != self._node_id:
                 raise NotReady(f"{self._node_id} is not the primary of the export's next range; retry")
             if cursor.history != ownership.configuration.history:
-                _miss(cursor, _lost())
+                self._miss(cursor, _lost())
             if self._is_restoring():
-                _miss(cursor, NotReady(f"{self._node_id} is still restoring its snapshot; retry later"))
+                error = NotReady(f"{self._node_id} is still restoring its snapshot; retry later")
+                self._miss(cursor, error, self._node_id)
             for keys in self._steps(cursor, page):
                 work += keys + _STEP_KEYS
                 if work >= SLICE_KEYS:
@@ -129,19 +188,19 @@ class Exporter:
                         raise NotReady("the cluster changed while a page was exported; retry")
             self.rows += page.rows
 
-    def _steps(self, cursor: Cursor, page: PageWriter) -> Iterator[int]:
+    def _steps(self, cursor: Cursor, page: Page) -> Iterator[int]:
         """Goes through the unread ranges, and yields the number of keys that each step has handled."""
         unread, deadline = cursor.unread, self._clock.now_ms() + PAGE_MS
         foreign: list[tuple[bytes, bytes]] = []
         index: KeyIndex | None = None
         while unread and not page.is_full and self._clock.now_ms() < deadline:
             start, end = unread[0]
-            holders, arc_end = self._arc_at(point_of(start))
-            reached = min(end, bound_at(arc_end))
+            holders, span_end = self._span_at(point_of(start))
+            reached = min(end, bound_at(span_end))
             if not holders.primary:
-                _miss(cursor, NotReady(f"a range of keys cannot be exported: {holders.refusal}"))
+                self._miss(cursor, NotReady(f"a range of keys cannot be exported: {holders.refusal}"))
             elif not holders.in_sync:
-                _miss(cursor, _lost())
+                self._miss(cursor, _lost())
             elif holders.primary != self._node_id:
                 if len(foreign) + len(unread) >= MAX_RANGES and reached < end:
                     break
@@ -154,26 +213,36 @@ class Exporter:
                     yield SLICE_KEYS
                     continue
                 found, reached = index.entries_from(start, reached)
-                reached = page.add(found, start, reached, self._clock.now_ms())
-                yield len(found)
-                yield from page.write_contents(self._clock.wall_ms())
+                if found:
+                    reached = page.add(found, start, reached, self._clock.now_ms())
+                    yield len(found)
+                    yield from page.write_contents(self._clock.wall_ms())
             unread.popleft()
             if reached < end:
                 unread.appendleft((reached, end))
             yield 0
         if not unread:
-            self._drop((cursor.export_id, cursor.prefix))
+            self._drop(_name_of(cursor))
         unread.extendleft(reversed(foreign))
+
+    def _miss(self, cursor: Cursor, error: Exception, *nodes: str) -> None:
+        """Records whose entries may be missing, or raises the error if the caller needs them all.
+
+        By default, these are the holders that are away. If the cluster has forgotten them, it is this node.
+        """
+        if not cursor.allows_partial:
+            raise error
+        if self._missing_holders is None:
+            self._missing_holders = self._ownership.configuration.missing_holders()
+        missing = {*cursor.missing, *(nodes or self._missing_holders)}
+        cursor.missing = tuple(sorted(missing)) or (self._node_id,)
 
     def _index_for(self, cursor: Cursor) -> KeyIndex:
         """Returns an index that covers the start of the first unread range."""
-        name, start, now = (cursor.export_id, cursor.prefix), cursor.unread[0][0], self._clock.now_ms()
+        name, start, now = _name_of(cursor), cursor.unread[0][0], self._clock.now_ms()
         index = self._drop(name)
         if index is None or not index.start <= start < index.end:
-            if len(self._indexes) >= MAX_EXPORTS and not self._drop_idle():
-                raise Overloaded(
-                    f"{self._node_id} serves {MAX_EXPORTS} exports already", retry_after_ms="500"
-                )
+            self._make_room(cursor.is_scan)
             index = self._new_index(cursor.prefix, start, cursor.unread[-1][1])
             self.passes += 1
         expiry = asyncio.get_running_loop().call_later(EXPIRY_SECONDS, self._drop, name)
@@ -184,42 +253,62 @@ class Exporter:
         store, placement = self._shard.store, self._ownership.configuration.volatile
         parts = [store.parts[store.part_of(prefix)]] if ":" in prefix else list(store.parts.values())
         expected = sum(map(len, parts)) * max(len(placement.ring), placement.copies) // placement.copies
-        return KeyIndex(prefix, start, end, Locators(parts), self._shard.namespaces, self._own_arc, expected)
+        return KeyIndex(prefix, start, end, Locators(parts), self._shard.namespaces, self._own_span, expected)
 
     def _build_step(self, index: KeyIndex) -> None:
         index.build_step()
         while self.index_bytes > max(INDEX_BYTES, INDEX_BYTES_PER_ENTRY * len(self._shard.store)):
-            max((cached.keys for cached in self._indexes.values()), key=lambda each: each.size).shrink()
+            idle = [name for name in self._indexes if name.is_scan and self._is_idle(name)]
+            if idle:
+                self._drop(idle[0])
+            else:
+                max((cached.keys for cached in self._indexes.values()), key=lambda each: each.size).shrink()
 
-    def _drop_idle(self) -> bool:
-        name, oldest = next(iter(self._indexes.items()))
-        return self._clock.now_ms() - oldest.used_at >= IDLE_MS and self._drop(name) is not None
+    def _make_room(self, is_scan: bool) -> None:
+        """Drops an index if there are MAX_EXPORTS of the kind. Raises Overloaded if none gives way.
 
-    def _drop(self, name: tuple[bytes, str]) -> KeyIndex | None:
+        A scan's index gives way as soon as it is built. Before that, too many scans would never get a page.
+        """
+        rivals = [name for name in self._indexes if name.is_scan == is_scan]
+        if len(rivals) < MAX_EXPORTS:
+            return
+        for name in rivals:
+            if self._is_idle(name) or (is_scan and self._indexes[name].keys.is_built):
+                self._drop(name)
+                return
+        kind = "scans" if is_scan else "exports"
+        raise Overloaded(f"{self._node_id} serves {MAX_EXPORTS} {kind} already", retry_after_ms="500")
+
+    def _is_idle(self, name: _Name) -> bool:
+        return self._clock.now_ms() - self._indexes[name].used_at >= IDLE_MS
+
+    def _drop(self, name: _Name) -> KeyIndex | None:
         cached = self._indexes.pop(name, None)
         if cached is None:
             return None
         cached.expiry.cancel()
         return cached.keys
 
-    def _arc_at(self, point: int) -> tuple[Holders, int]:
-        """Returns the holders at a point, and the point up to which they stay the same."""
+    def _span_at(self, point: int) -> tuple[Holders, int]:
+        """Returns holders like those at a point, and the point at which their span ends."""
         guarantee, position = divmod(point, 1 << 64)
-        holders, end = self._ownership.layout(Guarantee(guarantee)).arc_at(position)
-        return holders, (guarantee << 64) + end
+        spans = self._spans.get(guarantee)
+        if spans is None:
+            spans = self._spans[guarantee] = _Spans(
+                self._ownership.layout(Guarantee(guarantee)), self._node_id
+            )
+        place = bisect_right(spans.ends, position)
+        return spans.holders[place], (guarantee << 64) + spans.ends[place]
 
-    def _own_arc(self, point: int) -> tuple[bool, int]:
+    def _own_span(self, point: int) -> tuple[bool, int]:
         if point >> 64 not in self._shard.namespaces.guarantees:
             return False, (point >> 64) + 1 << 64
-        holders, end = self._arc_at(point)
+        holders, end = self._span_at(point)
         return holders.primary == self._node_id, end
 
 
-def _miss(cursor: Cursor, error: Exception) -> None:
-    """Records that entries may be missing, or raises the error if the caller needs them all."""
-    if not cursor.allows_partial:
-        raise error
-    cursor.is_incomplete = True
+def _name_of(cursor: Cursor) -> _Name:
+    return _Name(cursor.export_id, cursor.prefix, cursor.is_scan)
 
 
 def _lost() -> EntriesLost:

@@ -125,7 +125,8 @@ class KeyIndex:
         """Returns the first few hundred stored entries of a range by key, and the bound at which they end."""
         place = self._place_of(start)
         end = min(end, self._end_of(place))
-        return self._find(self._leaves[place].locators, start, end), end
+        locators = self._leaves[place].locators
+        return self._find(locators, start, end) if len(locators) else {}, end
 
     def _find(self, locators: vec[i64], start: bytes, end: bytes) -> dict[bytes, bytes]:
         """Checks each key again, because a locator can match other entries too."""

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
 from heapq import nlargest
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.namespace import namespace_of
-from cacheservice.node.collections.stored import start_of
 from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import Fence, FenceKind, plain_kind
-from cacheservice.store import Entry, PartitionedStore, Store, Usage, dead_before, unpack
+from cacheservice.store import PartitionedStore, Store, Usage, dead_before
 from cacheservice.store.entry import value_start
 
 MAX_NAMESPACES = 10_000
@@ -21,33 +19,6 @@ OTHERS = "*"
 MANY_ENTRIES = 100_000
 RECOUNT_PAUSE_FACTOR = 100
 """From MANY_ENTRIES on, usage figures are cached for this many times the time it took to count them."""
-FRAMING_BYTES = 128
-SEGMENTS_PER_PAGE = 32
-"""Maximum number of segments that are searched for one page of a scan, some hundred thousand keys.
-
-It takes effect if few keys start with the prefix.
-"""
-
-
-@dataclass(frozen=True, slots=True)
-class Limits:
-    """Size limits of one page of a scan. The first entry is included whatever its size."""
-
-    entries: int
-    size: int
-    """Maximum number of bytes of keys and tags, and of values if they are requested."""
-    with_values: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Page:
-    """One page of a scan, and the position where the next page starts; None at the end."""
-
-    entries: list[tuple[str, Entry, int]]
-    """Key, entry, and stored size of the value in bytes."""
-    next_position: int | None
-    now: int
-    """Time of the scan, as of Clock.now_ms."""
 
 
 class NamespaceSize(NamedTuple):
@@ -61,7 +32,7 @@ class NamespaceSize(NamedTuple):
 
 
 class Sweeps:
-    """Invalidates, scans and counts the entries of this node. A slice takes a millisecond or two."""
+    """Invalidates and counts the entries of this node. A slice takes a millisecond or two."""
 
     def __init__(self, store: Store | PartitionedStore, compression: Compression, clock: Clock) -> None:
         self._store = store
@@ -92,32 +63,6 @@ class Sweeps:
             counted += sum(counts(key) for key, _ in removed)
             await asyncio.sleep(0)
         return counted
-
-    async def scan(self, prefix: str, start: int, limits: Limits, lists: Callable[[str], bool]) -> Page:
-        """Returns a page of entries whose key starts with the prefix, and for which `lists` returns True.
-
-        `start` is a position; 0 is the first one.
-        """
-        entries: list[tuple[str, Entry, int]] = []
-        size = 0
-        now = self._clock.now_ms()
-        steps = self._store.scan(prefix, now, start)
-        for segments, (end, found) in enumerate(steps, 1):
-            for position, key, packed in found:
-                if not lists(key):
-                    continue
-                original = self._compression.decompress(packed)
-                entry = unpack(original)
-                if entry.collection and start_of(entry.value, 0) == len(entry.value):
-                    continue  # An empty collection, kept only for its request ids.
-                size += _listed_bytes(key, entry, limits.with_values)
-                if len(entries) == limits.entries or (entries and size > limits.size):
-                    return Page(entries, position, now)
-                entries.append((key, entry, len(entry.value) - len(original) + len(packed)))
-            if segments == SEGMENTS_PER_PAGE:
-                return Page(entries, end, now)
-            await asyncio.sleep(0)
-        return Page(entries, None, now)
 
     async def usage(self, limit: int) -> dict[str, NamespaceSize]:
         """Returns the memory usage of the `limit` largest namespaces.
@@ -176,8 +121,3 @@ class Sweeps:
 
 def _name_among(known: Collection[str], namespace: str) -> str:
     return namespace if namespace in known or len(known) < MAX_NAMESPACES else OTHERS
-
-
-def _listed_bytes(key: str, entry: Entry, with_value: bool) -> int:
-    tags = sum(map(len, entry.tags))
-    return FRAMING_BYTES + len(key.encode()) + tags + (len(entry.value) if with_value else 0)

@@ -40,7 +40,6 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.columns import with_errors, without_rows
 from cacheservice.node.shard.stats.hourly_reads import HOURS
-from cacheservice.server.codecs.page_token import from_token
 from cacheservice.v1 import admin_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire_format import ViewedMessage
@@ -251,20 +250,6 @@ def invalidated_tags(request: pb.InvalidateTagRequest) -> list[str]:
 def prefix(prefix: str) -> str:
     """Checks a prefix to invalidate."""
     return key_(prefix, "prefix")
-
-
-@dataclass(frozen=True, slots=True)
-class ScanPage:
-    """A request for one page of a scan."""
-
-    prefix: str
-    start: int
-    page_size: int
-
-
-def scan(request: pb.ScanRequest) -> ScanPage:
-    prefix, page_size = page_of_scan(request)
-    return ScanPage(prefix, from_token(request.page_token), page_size)
 
 
 def page_of_scan(request: pb.ScanRequest) -> tuple[str, int]:

@@ -6,6 +6,7 @@ from typing import TypeAlias
 
 from cacheservice.node.collections.encoding import kind_at
 from cacheservice.node.collections.stored import own_expiry, start_of
+from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
@@ -20,9 +21,7 @@ from cacheservice.node.operations import (
     TouchResult,
     TransactionResult,
 )
-from cacheservice.node.shard.sweeps import Page
 from cacheservice.server.codecs import collections
-from cacheservice.server.codecs.page_token import to_token
 from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
@@ -200,14 +199,13 @@ def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, resu
         message.renewed = result.renewed
 
 
-def page(page: Page, ring_epoch: int, *, with_values: bool) -> pb.ScanResponse:
+def page(page: EntryPage, next_page_token: str) -> pb.ScanResponse:
     return pb.ScanResponse(
         entries=[
-            _entry_info(key, entry, held_bytes, page.now, with_values)
-            for key, entry, held_bytes in page.entries
+            _entry_info(key, entry, held_bytes, now, page.with_values)
+            for key, entry, held_bytes, now in page.entries
         ],
-        next_page_token=to_token(page.next_position),
-        ring_epoch=ring_epoch,
+        next_page_token=next_page_token,
     )
 
 

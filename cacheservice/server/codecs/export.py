@@ -1,7 +1,11 @@
-"""Converts the requests, page tokens and pages of exports. Decoders raise InvalidArgument."""
+"""Converts the requests, page tokens and pages of exports, and the page tokens of scans.
+
+Decoders raise InvalidArgument.
+"""
 
 from __future__ import annotations
 
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -11,7 +15,7 @@ from google.protobuf.message import DecodeError
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_EXPORT_PARTITIONS
 from cacheservice.node.export.columns import COLUMNS, KINDS, ColumnWriter, PageWriter
-from cacheservice.node.export.exporter import MAX_RANGES, Cursor
+from cacheservice.node.export.exporter import ID_BYTES, MAX_RANGES, Cursor
 from cacheservice.node.export.index import POINT_BYTES, bound_at
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.server.codecs import decode
@@ -19,7 +23,6 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import ExportCursor
 from cacheservice.wire_format import tag, varint
 
-ID_BYTES = 16
 _MAX_TOKEN_BYTES = 256 * 1024
 _END = bound_at(len(Guarantee) << 64)
 
@@ -57,7 +60,23 @@ def _check_names(field: str, names: Sequence[str], known: Sequence[str]) -> None
 
 
 def cursor_of(request: pb.ExportRequest) -> Cursor:
-    data = request.page_token
+    cursor = _parse(request.page_token, request.prefix, request.page_token[:32])
+    cursor.allows_partial = request.allow_partial
+    return cursor
+
+
+def scan_cursor_of(request: pb.ScanRequest) -> Cursor:
+    text = request.page_token
+    try:
+        data = urlsafe_b64decode(text if len(text) <= _MAX_TOKEN_BYTES else "")
+    except ValueError:
+        data = b""
+    cursor = _parse(data, request.prefix, text[:32])
+    cursor.allows_partial = cursor.is_scan = True
+    return cursor
+
+
+def _parse(data: bytes, prefix: str, shown: bytes | str) -> Cursor:
     try:
         token = ExportCursor.FromString(data if len(data) <= _MAX_TOKEN_BYTES else b"")
     except DecodeError:
@@ -69,18 +88,14 @@ def cursor_of(request: pb.ExportRequest) -> Cursor:
         or bounds != sorted(bounds)
         or any(len(bound) < POINT_BYTES or bound > _END for bound in bounds)
     ):
-        raise InvalidArgument.of("page_token", "empty or a next_page_token", repr(data[:32]))
+        raise InvalidArgument.of("page_token", "empty or a next_page_token", repr(shown))
     unread = deque((start, end) for start, end in zip(bounds[::2], bounds[1::2], strict=True) if start < end)
     history = token.founded, token.lost_in
-    return Cursor(
-        token.export_id,
-        request.prefix,
-        request.allow_partial,
-        history,
-        unread,
-        token.incomplete,
-        token.rows_per_second,
-    )
+    return Cursor(token.export_id, prefix, history, unread, tuple(token.missing), token.rows_per_second)
+
+
+def scan_token_of(cursor: Cursor) -> str:
+    return urlsafe_b64encode(token_of(cursor)).decode()
 
 
 def token_of(cursor: Cursor) -> bytes:
@@ -89,13 +104,13 @@ def token_of(cursor: Cursor) -> bytes:
         founded=cursor.history[0],
         lost_in=cursor.history[1],
         bounds=[bound for unread in cursor.unread for bound in unread],
-        incomplete=cursor.is_incomplete,
+        missing=cursor.missing,
         rows_per_second=cursor.rows_per_second,
     ).SerializeToString()
 
 
 def page(writer: PageWriter, cursor: Cursor, next_node_id: str) -> Page:
-    response = pb.ExportResponse(rows=writer.rows, incomplete=cursor.is_incomplete)
+    response = pb.ExportResponse(rows=writer.rows, incomplete=bool(cursor.missing))
     if cursor.unread:
         response.next_page_token, response.next_node_id = token_of(cursor), next_node_id
     return Page(response, [part for column in writer.columns for part in _column(column) if part])

@@ -145,11 +145,12 @@ class PeerServicer:
 
     async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.scan.header)
-        scan = request.scan
-        page = await self._cluster_scan.local_page(
-            scan.scan, frozenset(scan.unreachable), scan.term, request.timeout_ms
-        )
-        return _Response(scan=page)
+        scan, scans = request.scan, self._cluster_scan
+        if scan.term:
+            return _Response(
+                scan=await scans.local_page_at(scan.scan, scan.term, scan.position, request.timeout_ms)
+            )
+        return _Response(scan=await scans.local_page(scan.scan))
 
     async def _export(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         self.requests.check(request.export.header)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -284,26 +284,17 @@ class GrpcTransport:
         return Applied(applied.removed, applied.disk_error, applied.is_unsaved)
 
     async def scan(
-        self,
-        node_id: str,
-        scan: cache_pb2.ScanRequest,
-        unreachable: Collection[str],
-        term: int,
-        *,
-        timeout_ms: int,
+        self, node_id: str, scan: cache_pb2.ScanRequest, timeout_ms: int, term: int = 0, position: int = 0
     ) -> cache_pb2.ScanResponse:
-        """Requests a page of the entries whose primary the node was in `term`.
+        """Requests a page of a scan from the node. Raises PeerUnreachable if it does not respond.
 
-        Raises PeerUnreachable if it does not respond.
+        `term` and `position` are those of an integer cursor, and replace the page token.
         """
 
         def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
             return peer_pb2.PeerServiceExchangeRequest(
                 scan=peer_pb2.ScanNodeRequest(
-                    header=self._headers.to(node_id),
-                    scan=scan,
-                    unreachable=unreachable,
-                    term=term,
+                    header=self._headers.to(node_id), scan=scan, term=term, position=position
                 )
             )
 

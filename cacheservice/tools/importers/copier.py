@@ -26,7 +26,6 @@ from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
     InvalidArgument,
-    NotReady,
     Overloaded,
     ResourceExhausted,
     Unavailable,
@@ -61,7 +60,7 @@ Response = TypeVar("Response")
 
 
 class _PositionLost(Exception):
-    """The source cluster no longer accepts the scan's page token."""
+    """The source cluster does not accept the scan's page token."""
 
 
 @dataclass(slots=True)
@@ -304,11 +303,11 @@ class Copier:
         )
         try:
             page = await call_with_retries(lambda: self._source.scan_page(request))
-        except (InvalidArgument, NotReady) as error:
+        except InvalidArgument as error:
             if position:
                 raise _PositionLost from error
             raise
-        self.unreachable = tuple(page.unreachable)
+        self.unreachable = tuple(sorted({*self.unreachable, *page.unreachable}))
         return page
 
     def _count(self, page: _Page) -> None:

@@ -5207,8 +5207,8 @@ type ScanResponse struct {
 	Entries []*EntryInfo `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
 	// Token of the next page; empty at the end.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Nodes whose entries may be missing: they were unreachable, or handed entries off during the scan. Restart the
-	// scan to list those entries.
+	// Nodes whose entries may be missing from the scan so far: no replica could stand in for them, or they are still
+	// restoring a snapshot. Empty if nothing is missing.
 	Unreachable []string `protobuf:"bytes,3,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
 	// The called node's ring epoch.
 	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`

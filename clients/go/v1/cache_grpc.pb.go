@@ -143,8 +143,10 @@ type CacheServiceClient interface {
 	InvalidateTag(ctx context.Context, in *InvalidateTagRequest, opts ...grpc.CallOption) (*InvalidateTagResponse, error)
 	// Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag.
 	InvalidatePrefix(ctx context.Context, in *InvalidatePrefixRequest, opts ...grpc.CallOption) (*InvalidatePrefixResponse, error)
-	// Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
-	// the pages are read may or may not appear; all others appear exactly once.
+	// Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
+	// entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
+	// once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+	// RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
 	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
@@ -405,8 +407,10 @@ type CacheServiceServer interface {
 	InvalidateTag(context.Context, *InvalidateTagRequest) (*InvalidateTagResponse, error)
 	// Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag.
 	InvalidatePrefix(context.Context, *InvalidatePrefixRequest) (*InvalidatePrefixResponse, error)
-	// Lists entries by prefix, page by page, over all nodes. Entries that are written or removed while
-	// the pages are read may or may not appear; all others appear exactly once.
+	// Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
+	// entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
+	// once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+	// RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
 	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 import resource
@@ -15,10 +16,11 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from cacheservice.cli.main import app
-from cacheservice.client import Outcome, SyncClient
+from cacheservice.client import Client, Outcome, SyncClient
 from cacheservice.clock import SystemClock
 from cacheservice.testing import ProcessCluster
 from cacheservice.tools.backups import (
+    Backup,
     BackupPage,
     BackupReader,
     BackupWriter,
@@ -59,7 +61,7 @@ def backup_of(*pages: BackupPage) -> bytes:
 
 @pytest.fixture(scope="module")
 def of_three(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Result]:
-    """A backup of three nodes, and the attempt to replace it once one of them was gone."""
+    """A backup of three nodes, and the attempt to replace it once two of them were gone."""
     folder = tmp_path_factory.mktemp("three")
     path = folder / "backups" / "shop.backup"
     path.parent.mkdir()
@@ -77,6 +79,7 @@ def of_three(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Result]:
             cache.unsorted_set("seen").add("x", "y")
         done = invoke("backup", path, cluster=cluster)
         assert done.exit_code == 0, done.output
+        cluster.nodes[1].kill()
         cluster.nodes[2].kill()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("cacheservice.tools.backups.SETTLE_SECONDS", 0)
@@ -134,7 +137,7 @@ def test_three_nodes_go_into_two(of_three: tuple[Path, Result], tmp_path: Path) 
         cluster.kill()
 
 
-def test_a_backup_without_a_node_fails_and_leaves_the_earlier_one(of_three: tuple[Path, Result]) -> None:
+def test_a_backup_that_lacks_entries_fails_and_leaves_the_earlier_one(of_three: tuple[Path, Result]) -> None:
     path, failed = of_three
     assert failed.exit_code == 1
     assert "no backup was made" in failed.stderr
@@ -142,6 +145,33 @@ def test_a_backup_without_a_node_fails_and_leaves_the_earlier_one(of_three: tupl
     assert list(path.parent.iterdir()) == [path]
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert f"is complete: {ENTRIES:,} entries" in invoke("restore", path, "--check").stdout
+
+
+async def test_a_backup_and_a_scan_have_every_entry_once_although_a_node_is_killed(tmp_path: Path) -> None:
+    """The node is the one that both are reading, so a replica must go on in the middle of its entries."""
+    values = {f"key:{number}": b"%d" % number for number in range(6_000)}
+    expected = sorted([*values.items(), ("absent", b""), ("stale", b"old")])
+    file = io.BytesIO()
+    with await asyncio.to_thread(patient_cluster, tmp_path, 3) as cluster:
+        async with Client(cluster.addresses, timeout=30) as cache:
+            await cache.set_many(values)
+            await cache.set("stale", b"old", ttl=0.001, stale=600)
+            absent = pb.SetRequest(key="absent", absent=True, ttl_seconds=600)
+            await cache.nodes.at(cluster.addresses[0]).cache.Set(absent, timeout=30)
+            scan = cache.scan(values=True)
+            first = await anext(scan)
+            assert cache.placement is not None
+            [victim] = [
+                node for node in cluster.nodes if node.address == cache.placement.owners(first.key)[0]
+            ]
+            kills = [victim.kill]
+            await Backup(cache, file, SystemClock()).run(on_page=lambda: kills.pop()() if kills else None)
+            scanned = [first, *[entry async for entry in scan]]
+    assert sorted((entry.key, entry.value or b"") for entry in scanned) == expected
+    assert scan.unreachable == ()
+    saved = [entry for page in BackupReader(file).pages() for entry in page.entries]
+    assert sorted((entry.key, entry.value) for entry in saved) == expected
+    assert {entry.key for entry in saved if entry.absent or entry.expired_seconds} == {"absent", "stale"}
 
 
 def test_newer_values_are_replaced_only_on_request(

@@ -408,14 +408,16 @@ def test_what_the_target_cannot_take_is_named(old: SyncClient, flags: list[str])
 
 
 @pytest.mark.usefixtures("no_deaths")
-def test_a_source_that_lacks_a_node_is_no_success(flags: list[str], tmp_path: Path) -> None:
-    source = patient_cluster(tmp_path, 2)
+def test_a_source_that_lacks_entries_is_no_success(flags: list[str], tmp_path: Path) -> None:
+    source = patient_cluster(tmp_path, 2, "--replication-factor", "1")
     try:
         with SyncClient(source.addresses, timeout=10) as cache:
             cache.set_many({f"item:{number}": b"v" for number in range(50)})
-        source.nodes[0].pause()
-        done = CliRunner().invoke(app, ["copy", "--from", source.nodes[1].address, *flags[3:]])
-        assert done.exit_code == 1
-        assert "n1 could not be reached" in done.stderr
+        source.nodes[0].kill()
+        left = source.nodes[1].address
+        for command in (["copy", "--from", left, *flags[3:]], ["scan", "--target", left]):
+            done = CliRunner().invoke(app, command)
+            assert done.exit_code == 1
+            assert "n1 could not be reached; some of its entries may be missing" in done.stderr
     finally:
         source.kill()

@@ -17,7 +17,7 @@ from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.testing import LocalCluster, NodeProcess, ProcessCluster, free_port, wait_until
-from cacheservice.v1.cache_pb2 import GetRequest, ScanRequest, SetRequest
+from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.processes import patient_cluster
@@ -190,8 +190,7 @@ def test_a_node_that_cannot_be_reached_is_named_on_stderr(own_cluster: ProcessCl
         cache.set_many({f"cli:{number}": b"v" for number in range(20)})
     victim.kill()
     listed = cli("scan", "cli:", *target)
-    assert listed.exit_code == 1
-    assert listed.stderr == "n1 could not be reached; some of its entries may be missing\n"
+    assert (listed.exit_code, listed.stderr) == (0, "")
     assert len(listed.stdout.splitlines()) == 20
     done = cli("invalidate", "--prefix", "cli:1", *target)
     assert done.exit_code == 1
@@ -232,15 +231,16 @@ def test_a_drain_that_leaves_the_only_copies_behind_says_so(own_cluster: Process
 
 @pytest.mark.usefixtures("no_deaths")
 def test_a_result_that_lacks_a_node_is_no_success(own_cluster: ProcessCluster) -> None:
-    """Neither of the commands, nor of a page that is to come within six seconds."""
+    """A scan lacks nothing: it waits until a replica has taken over."""
     first, hung = own_cluster.nodes
     own_cluster.add("n3")  # One of two nodes would lose its lease, and refuse the scan.
     own_cluster.wait_converged()
+    with SyncClient(first.address, timeout=10) as cache:
+        cache.set_many({f"cli:{number}": b"v" for number in range(20)})
     hung.pause()
-    with grpc.insecure_channel(first.address) as channel:
-        page = CacheServiceStub(channel).Scan(ScanRequest(page_size=10), timeout=6)
-    assert list(page.unreachable) == ["n2"]
-    for command in (["stats"], ["stats", "--json"], ["hotkeys", "--json"], ["scan"]):
+    listed = cli("scan", "--target", first.address)
+    assert (listed.exit_code, len(listed.stdout.splitlines())) == (0, 20)
+    for command in (["stats"], ["stats", "--json"], ["hotkeys", "--json"]):
         done = cli(*command, "--target", first.address)
         assert (done.exit_code, done.stderr[:2]) == (1, "n2"), command
 

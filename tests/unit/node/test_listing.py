@@ -1,49 +1,93 @@
-"""Scans and watchers of a node that misses writes."""
+"""Pages of a node's entries, and scans and watchers of a node that misses writes."""
 
 from __future__ import annotations
 
 import pytest
 
 from cacheservice.errors import NotReady
+from cacheservice.node.export.entries import EntryPage
+from cacheservice.node.export.index import bound_at
+from cacheservice.node.export.listing import SEGMENTS_PER_PAGE
 from cacheservice.node.node import Node
 from cacheservice.node.shard.events import Lost
-from cacheservice.node.shard.sweeps import Limits
+from cacheservice.store import Entry, pack
 from tests.unit.node.cluster import Cluster, key_owned_by
 
 KEY = key_owned_by("n1", "n2")
 
 
-async def listed(node: Node, term: int = 0) -> tuple[list[bytes], bool]:
-    page, is_complete = await node.listing.page(
-        term, (), "", 0, Limits(10, 1 << 20, True), node.now_ms() + 500
-    )
-    return [entry.value for _, entry, _ in page.entries], is_complete
+def empty_page(node: Node, rows: int = 100, size: int = 1 << 20, *, with_values: bool = True) -> EntryPage:
+    return EntryPage(node.shard.compression, rows, size, with_values=with_values)
 
 
-async def test_a_scan_keeps_its_primaries_and_lists_no_outdated_entry(cluster: Cluster) -> None:
+async def listed(node: Node, term: int = 0) -> list[bytes]:
+    page = empty_page(node)
+    await node.listing.fill(page, "", term or node.ownership.term, 0)
+    return [each.entry.value for each in page.entries]
+
+
+@pytest.mark.parametrize(
+    ("rows", "size", "with_values", "expected"),
+    [
+        (4, 4_000, False, 4),
+        (100, 4_000, True, 3),
+        (100, 4_000, False, 10),
+        (100, 500, False, 3),
+        (100, 10, False, 1),
+    ],
+)
+async def test_a_page_is_bounded_but_holds_one_entry(
+    cluster: Cluster, rows: int, size: int, with_values: bool, expected: int
+) -> None:
+    found: dict[bytes, bytes] = {b"key:%d" % number: pack(Entry(bytes(1_000), 1, 0)) for number in range(10)}
+    page, end = empty_page(cluster.nodes["n1"], rows, size, with_values=with_values), bound_at(1 << 64)
+    assert (page.add(found, bound_at(0), end, 0) == end) is (expected == 10)
+    assert page.rows == expected
+
+
+async def test_stale_entries_are_listed_and_dead_ones_are_not(cluster: Cluster) -> None:
+    found: dict[bytes, bytes] = {
+        b"dead": pack(Entry(b"", 1, 0, expires=1_000)),
+        b"stale": pack(Entry(b"", 1, 0, expires=1_000, stale_ms=1)),
+    }
+    page = empty_page(cluster.nodes["n1"])
+    page.add(found, bound_at(0), bound_at(1 << 64), 1_000)
+    assert [each.key for each in page.entries] == ["stale"]
+
+
+async def test_a_page_ends_when_it_has_looked_through_enough(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.store.store.MAX_ENTRIES", 4)
+    node = cluster.nodes["n1"]
+    for number in range(8 * SEGMENTS_PER_PAGE):
+        node.shard.store.set(f"key:{number}", pack(Entry(b"", 1, 0)))
+    assert await node.listing.fill(empty_page(node), "other", node.ownership.term, 0) is not None
+
+
+async def test_only_the_primary_of_the_present_term_lists_an_entry(cluster: Cluster) -> None:
     first, second = cluster.nodes["n1"], cluster.nodes["n2"]
     await cluster.write("n1", KEY, b"old")
+    assert (await listed(first), await listed(second)) == ([b"old"], [])
     term = first.ownership.term
     await cluster.exclude("n1")
     await cluster.write("n2", KEY, b"new")
     await cluster.until(lambda: not first.ownership.is_serving())
-    with pytest.raises(NotReady):
-        await listed(first, term)
-    assert await listed(second, term) == ([], True)
-    assert await listed(second) == ([b"new"], True)
-    await cluster.heal()
-    assert await listed(first, term) == ([b"new"], True)
+    for node in (first, second):
+        with pytest.raises(NotReady):
+            await listed(node, term)
+    assert await listed(second) == [b"new"]
 
 
-async def test_a_member_that_lags_reports_its_page_as_incomplete(cluster: Cluster) -> None:
+async def test_a_member_that_lags_lists_no_outdated_entry(cluster: Cluster) -> None:
     first = cluster.nodes["n1"]
     await cluster.write("n1", KEY, b"old")
     term = first.ownership.term
     await cluster.exclude("n1")
     await cluster.exclude("n4")
     cluster.cut_off.remove("n1")
-    await cluster.until(lambda: first.ownership.joined > term)
-    assert await listed(first, term) == ([], False)
+    await cluster.until(lambda: first.ownership.joined > term and first.ownership.is_serving())
+    assert await listed(first) == []
 
 
 async def test_keys_without_a_holder_are_reported(cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Scans while nodes come and go: what is there all the time is listed once, or who lacks some is named."""
+"""Scans while nodes come and go: what is there all the time is listed once."""
 
 from __future__ import annotations
 
@@ -69,26 +69,14 @@ async def test_a_node_that_comes_during_a_scan_changes_nothing(
     (first, second), address = two
     seen: Counter[str] = Counter()
     answer = await page(first, "", seen, 50)
-    third = await start_node(node_id="n3", seeds=address)
+    await start_node(node_id="n3", seeds=address)
     while answer.next_page_token:
         answer = await page(second, answer.next_page_token, seen, 50)
-    if not answer.unreachable:
-        assert seen == Counter(KEYS)
-    assert set(seen.values()) == {1}
-
-    async def is_whole() -> bool:
-        again: Counter[str] = Counter()
-        answer = await page(third, "", again, 1_000)
-        while answer.next_page_token:
-            answer = await page(third, answer.next_page_token, again, 1_000)
-        assert answer.unreachable or again == Counter(KEYS)
-        return not answer.unreachable
-
-    await until(is_whole)
+    assert (seen, list(answer.unreachable)) == (Counter(KEYS), [])
 
 
 @pytest.mark.slow
-async def test_who_has_given_entries_away_during_a_scan_is_named(
+async def test_entries_that_move_during_a_scan_are_listed_once(
     start_node: StartNode, two: tuple[list[grpc.aio.Channel], str]
 ) -> None:
     (first, second), address = two
@@ -102,8 +90,7 @@ async def test_who_has_given_entries_away_during_a_scan_is_named(
     await until(have_let_go)
     while answer.next_page_token:
         answer = await page(first, answer.next_page_token, seen, 50)
-    assert list(answer.unreachable) == ["n1", "n2"]
-    assert set(seen.values()) == {1}
+    assert (seen, list(answer.unreachable)) == (Counter(KEYS), [])
 
 
 @pytest.mark.slow
@@ -114,17 +101,11 @@ async def test_a_node_that_leaves_during_a_scan(two: tuple[list[grpc.aio.Channel
     await AdminServiceStub(second).Drain(admin_pb2.DrainRequest(deadline_seconds=20))
     while answer.next_page_token:
         answer = await page(first, answer.next_page_token, seen, 50)
-    assert answer.unreachable or seen == Counter(KEYS)
-    assert set(seen.values()) == {1}
+    assert (seen, list(answer.unreachable)) == (Counter(KEYS), [])
 
 
-async def test_a_scan_of_an_unknown_term_is_to_be_begun_again(
-    two: tuple[list[grpc.aio.Channel], str],
-) -> None:
-    (first, _), _ = two
-    with pytest.raises(grpc.aio.AioRpcError, match="start it again") as caught:
-        await page(first, "abc:n1:::", Counter(), 50)
-    assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+@pytest.mark.parametrize("token", ["abc:n1:::", "é", "=", "AAAA"])
+async def test_a_token_of_no_scan_is_refused(start_node: StartNode, token: str) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match="page_token") as caught:
-        await page(first, "abc:n1", Counter(), 50)
+        await page(await start_node(), token, Counter(), 50)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT

@@ -7,17 +7,10 @@ import pytest
 from cacheservice.clock import ManualClock
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, SEGMENTS_PER_PAGE, Limits, Sweeps
+from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, Sweeps
 from cacheservice.node.shard.tombstones import Fence, FenceKind
 from cacheservice.store import Entry, Store, pack
 from cacheservice.store.stats import SEGMENTS_COUNTED
-
-
-def everything(_: str) -> bool:
-    return True
-
-
-LIMITS = Limits(100, 1 << 20)
 
 
 @pytest.fixture
@@ -52,52 +45,6 @@ async def test_others_have_their_turn_meanwhile(store: Store, sweeps: Sweeps) ->
     task.cancel()
     assert turns > 10
     assert len(store) == 0
-
-
-async def test_pages_hold_each_entry_once(store: Store, sweeps: Sweeps) -> None:
-    fill(store, 1_000)
-    keys: list[str] = []
-    position: int | None = 0
-    sizes = []
-    while position is not None:
-        page = await sweeps.scan("key:", position, LIMITS, everything)
-        keys += [key for key, *_ in page.entries]
-        sizes.append(len(page.entries))
-        position = page.next_position
-    assert sorted(keys) == sorted(store)
-    assert sizes[:10] == [100] * 10
-
-
-async def test_a_page_is_bounded_in_bytes_but_holds_one_entry(store: Store, sweeps: Sweeps) -> None:
-    fill(store, 10, size=1_000)
-    with_values = Limits(100, 4_000, with_values=True)
-    assert len((await sweeps.scan("", 0, with_values, everything)).entries) == 3
-    assert len((await sweeps.scan("", 0, Limits(100, 4_000), everything)).entries) == 10
-    assert len((await sweeps.scan("", 0, Limits(100, 500), everything)).entries) == 3
-    page = await sweeps.scan("", 0, Limits(100, 10), everything)
-    assert len(page.entries) == 1
-    assert page.next_position is not None
-
-
-async def test_a_page_ends_when_it_has_looked_through_enough(
-    store: Store, sweeps: Sweeps, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("cacheservice.store.store.MAX_ENTRIES", 4)
-    fill(store, 1_000)
-    position: int | None = 0
-    pages = 0
-    while position is not None:
-        page = await sweeps.scan("other", position, LIMITS, everything)
-        assert page.entries == []
-        position = page.next_position
-        pages += 1
-    assert pages > 1_000 / 4 / SEGMENTS_PER_PAGE
-
-
-async def test_expired_entries_are_not_listed(store: Store, sweeps: Sweeps) -> None:
-    store.set("dead", pack(Entry(b"", 1, 0, expires=1_000)))
-    store.set("stale", pack(Entry(b"", 1, 0, expires=1_000, stale_ms=1)))
-    assert [key for key, *_ in (await sweeps.scan("", 0, LIMITS, everything)).entries] == ["stale"]
 
 
 async def test_usage_is_exact_in_a_small_store(store: Store, sweeps: Sweeps) -> None:
