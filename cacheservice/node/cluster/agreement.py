@@ -448,10 +448,14 @@ class Agreement:
             self._needs_review.set()
 
     def _judge_work(self, now: int) -> None:
-        seats, accused = self._ownership.configuration.seats, self.lateness.accused
+        current, accused = self._ownership.configuration, self.lateness.accused
+        seats = current.seats
         members = {node_id: seat.process for node_id, seat in seats.items() if seat.joined}
         if self._stalled_until == now or not members.keys().isdisjoint(self.unreachable):
             self.lateness.excuse_all()
+        for node_id in members if current.is_moving else ():
+            if not current.volatile.is_present(node_id, seats):
+                self.lateness.excuse_warming(node_id)
         self.lateness.tick(members, now)
         for node_id in sorted(self.lateness.accused - accused):
             _log.warning("%s keeps holding up writes; check its network, processor and disk", node_id)

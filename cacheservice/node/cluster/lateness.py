@@ -30,8 +30,13 @@ class _Peer:
         """Whether a request was missed since the last response."""
         self.late_for = 0
         """The heartbeats without requests for which the last verdict "late" still holds."""
+        self.takes_handoff = True
+        """False from a failed request of a handoff until the node has taken a batch of entries again."""
         self.accused_until = 0
         self.backoff_ms = 0
+
+    def excuse(self) -> None:
+        self.timely = self.late = self.missed = self.late_for = self.score = 0
 
     def end_tick(self) -> None:
         if self.timely or self.late or self.missed:
@@ -71,7 +76,25 @@ class Lateness:
     def excuse_all(self) -> None:
         """Forgets the recent requests. Nodes that wait for one that stands still seem late too."""
         for peer in self._peers.values():
-            peer.timely = peer.late = peer.missed = peer.late_for = peer.score = 0
+            peer.excuse()
+
+    def handed_off(self, node_id: str, is_taken: bool) -> None:
+        """Records that the node has taken a batch of entries, or that a request of a handoff has failed."""
+        peer = self._peers.get(node_id)
+        if peer is not None:
+            peer.takes_handoff = is_taken
+
+    def excuse_warming(self, node_id: str) -> None:
+        """Forgets the recent requests to a node that is still receiving its entries, if it takes them.
+
+        The handoff is what makes it late. An exclusion would begin that again, and so would the next one.
+        For the same reason, such a node does not judge the others.
+        """
+        peer = self._peers.get(node_id)
+        if node_id == self._node_id:
+            self.excuse_all()
+        elif peer is not None and peer.takes_handoff:
+            peer.excuse()
 
     def tick(self, members: Mapping[str, int], now: int) -> None:
         """Ends a heartbeat. `members` has the `Seat.process` of each member, this node's too."""

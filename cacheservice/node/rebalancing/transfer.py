@@ -99,7 +99,13 @@ class Transfer:
     ) -> list[Change]:
         """Returns the entries of which the node has another version, or none."""
         keys = [change.key for change in changes]
-        held = await self._transport.held(node_id, keys, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS)
+        try:
+            held = await self._transport.held(
+                node_id, keys, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS
+            )
+        except PeerUnreachable:
+            self._agreement.lateness.handed_off(node_id, is_taken=False)
+            raise
         _check_durable(node_id, held)
         await self._pace(COMPARISON_BYTES * len(keys))
         return [change for change, theirs in zip(changes, held, strict=True) if theirs != change.version]
@@ -121,8 +127,10 @@ class Transfer:
                 held = await self._hand_over(node_id, batch, size, term, if_room=if_room)
                 _check_durable(node_id, held)
             except PeerUnreachable:
+                self._agreement.lateness.handed_off(node_id, is_taken=False)
                 await self._pace(size)
                 raise
+            self._agreement.lateness.handed_off(node_id, is_taken=True)
             self.accepted += len(held) - held.count(0)
             if 0 in held:
                 refused += [change.key for change, version in zip(batch, held, strict=True) if not version]

@@ -42,3 +42,22 @@ def test_an_accusation_lasts_twice_as_long_after_a_relapse() -> None:
         assert lateness.accused == {"c"}
         now = judge(lateness, "ab", "", now, backoff)
         assert bool(lateness.accused) is is_still_accused
+
+
+@pytest.mark.parametrize("takes_handoff", [True, False])
+def test_a_warming_node_is_accused_only_if_its_handoff_fails(takes_handoff: bool) -> None:
+    lateness = Lateness("a")
+    now = judge(lateness, "abc", "", ticks=1)
+    lateness.handed_off("c", is_taken=takes_handoff)
+    for _ in range(2 * LATE_TICKS):
+        lateness.excuse_warming("c")
+        now = judge(lateness, "abc", "c", now, ticks=1)
+    assert lateness.accused == (set() if takes_handoff else {"c"})
+
+
+def test_a_warming_node_does_not_accuse_itself() -> None:
+    lateness, now = Lateness("a"), 0
+    for _ in range(2 * LATE_TICKS):
+        lateness.excuse_warming("a")
+        now = judge(lateness, "abc", "bc", now, ticks=1)
+    assert not lateness.accused
