@@ -15,11 +15,11 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from cacheservice.node.collections.edit import Part
+from cacheservice.node.collections.edit import Edit, Part
 from cacheservice.node.collections.encoding import has_expiring_fields
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.node.collections.numbers import uint16_at
-from cacheservice.store import Entry
+from cacheservice.store import Entry, Packed, pack, unpack
 
 MAX_IDS: Final = 1_000
 """Number of writes whose ids are remembered with a collection."""
@@ -114,14 +114,39 @@ class StoredCollection:
         count = (end - start + len(new)) // _ID_BYTES
         return [_COUNT.pack(count), (start, end), new] if count else []
 
+    def with_ids(self, parts: list[Part], request_id: bytes) -> list[Part]:
+        """Returns the parts of the whole value: `ids_with`, then those of an edit. [] if both are empty."""
+        ids = self.ids_with(request_id)
+        if ids or not parts:
+            return ids + parts
+        return [NO_IDS, *parts]
+
     def _is_recent(self, place: int) -> bool:
         recorded_at: int = _TIME.unpack_from(self.packed, place + _DIGEST.size)[0]
         return recorded_at > self.now // 1_000 - ID_SECONDS
 
 
-def ids_only_entry(version: int, now: int) -> Entry:
-    """Returns the entry of an emptied collection. It reads as a miss, and is kept until its ids expire."""
-    return Entry(b"", version, now, now, stale_if_error_ms=ID_SECONDS * 1_000, collection=True)
+def unpack_head(packed: bytes, value_start: int) -> Entry:
+    """Returns an entry without its value. A collection's expiry is its own, regardless of its fields."""
+    head = unpack(Packed(packed[:value_start]))
+    if head.collection:
+        head.expires, head.load_ms = own_expiry(head.expires, head.load_ms), 0
+    return head
+
+
+def pack_collection(head: Entry, value: Edit, now: int, wall_ms: int) -> Packed:
+    """Packs a collection's entry. `head` is as from `unpack_head`, and `value` includes the request ids.
+
+    The entry of an emptied collection reads as a miss, and is kept until its ids expire.
+    """
+    header = pack(head)
+    packed = value.value(header)
+    start = start_of(packed, len(header))
+    if start == len(packed):
+        head = Entry(b"", head.version, now, now, stale_if_error_ms=ID_SECONDS * 1_000, collection=True)
+    elif not expire_with_fields(head, packed, start, now, wall_ms):
+        return Packed(packed)
+    return Packed(value.value(pack(head)))
 
 
 _NO_OWN_EXPIRY: Final = 2**48 - 1

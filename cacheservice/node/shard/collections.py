@@ -1,8 +1,10 @@
-"""Executes reads and writes of sorted sets, hashes, lists and sets on a shard, each atomically."""
+"""Executes reads and writes of sorted sets, hashes, lists and sets on a shard, each atomically.
+
+A write here takes a shorter way than a transaction, and may have a lease, a condition and an idempotency key.
+Both build their entries with `expiry.next_head`, `pack_collection` and `delta`.
+"""
 
 from __future__ import annotations
-
-from typing import Final
 
 from cacheservice.errors import (
     InvalidArgument,
@@ -19,14 +21,7 @@ from cacheservice.node.collections.encoding import (
     wrong_kind,
 )
 from cacheservice.node.collections.hashes import PackedHash
-from cacheservice.node.collections.stored import (
-    NO_IDS,
-    StoredCollection,
-    expire_with_fields,
-    ids_only_entry,
-    own_expiry,
-    start_of,
-)
+from cacheservice.node.collections.stored import StoredCollection, pack_collection, start_of, unpack_head
 from cacheservice.node.operations import (
     Change,
     CollectionOutcome,
@@ -43,19 +38,10 @@ from cacheservice.store import (
     Packed,
     is_absent,
     is_collection,
-    is_provisional,
-    load_ms_of,
-    origin_of,
-    pack,
-    split_value,
-    tags_of,
     ttl_of,
-    unpack,
     value_start,
     version_of,
 )
-
-_NO_ID_PARTS: Final[list[Part]] = [NO_IDS]
 
 
 def read(shard: Shard, operation: ReadCollection, now: int) -> CollectionRead:
@@ -76,37 +62,48 @@ def write(shard: Shard, operation: WriteCollection, now: int) -> tuple[Collectio
 
     Raises InvalidArgument, WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed nothing.
     """
-    if operation.renews and not operation.ttl_ms and not _expires(shard, operation.key, 0, now):
+    key = operation.key
+    if operation.renews and not operation.ttl_ms and not expiry.expiry_times(shard, key, 0, 0, now)[0]:
         bound = "above 0 to renew a time to live, unless the namespace has a default"
         raise InvalidArgument.of("terms.ttl_seconds", bound, "0")
-    packed = shard.store.peek(operation.key, now)
+    packed = shard.store.peek(key, now)
     stored = _open(shard, packed, now)
     skipped = _rejection(shard, operation, stored)
     if skipped is CollectionOutcome.CONFLICT and not stored.version:
         written = _unchanged_result(operation.skipped_response(stored), skipped, stored)
         if packed is not None and is_absent(packed):
             # The negative entry says that the origin has no elements, which may no longer be true.
-            return written, _remove(shard, operation.key)
+            return written, _remove(shard, key)
         return written, _write_to_missing(shard, operation, stored, now)
     if skipped is not None:
         return _unchanged_result(operation.skipped_response(stored), skipped, stored), None
     if operation.lease_token:
         stored = _open(shard, None, now)
     edit, response = operation.write(stored)
-    if edit is None and stored.version and (operation.idempotency_key or _sets_ttl(operation, stored, now)):
+    if edit is None and stored.version and (operation.idempotency_key or _sets_ttl(operation, _head(stored))):
         edit = Edit(stored.packed, [(stored.start, len(stored.packed))])
     if edit is None:
         change = None if stored.version else _write_to_missing(shard, operation, stored, now)
         done = _unchanged_result(response, CollectionOutcome.DONE, stored)
         return done, change
     check_size(edit.size, shard.max_collection_bytes)
-    ids = stored.ids_with(operation.idempotency_key)
-    if edit.parts or ids:
-        change, size = _put(shard, operation, stored, (ids or _NO_ID_PARTS) + edit.parts, now)
+    parts = stored.with_ids(edit.parts, operation.idempotency_key)
+    if parts:
+        change, size = _put(shard, operation, stored, parts, now)
         return CollectionWritten(
             response, CollectionOutcome.DONE, change.version if size else 0, size
         ), change
-    return CollectionWritten(response, CollectionOutcome.DONE, 0, 0), _remove(shard, operation.key)
+    return CollectionWritten(response, CollectionOutcome.DONE, 0, 0), _remove(shard, key)
+
+
+def delta(key: str, packed: Packed, parts: list[Part], base: int, base_start: int) -> Change | None:
+    """Returns a new entry as a patch of the entry with version `base`, if that halves its size.
+
+    `parts` is the new value in terms of that entry, whose own value begins at `base_start`.
+    """
+    patch, start = Patch.of(base, parts, base_start), value_start(packed)
+    is_small = patch.size < (len(packed) - start) // 2
+    return Change(key, version_of(packed), Packed(packed[:start]), patch) if is_small else None
 
 
 def wrong_kind_error(shard: Shard, packed: Packed) -> WrongKind | None:
@@ -117,7 +114,7 @@ def wrong_kind_error(shard: Shard, packed: Packed) -> WrongKind | None:
         return None
     error = wrong_kind(kind_at(packed, stored.start), "value")
     error.metadata["version"] = str(stored.version)
-    error.metadata["age_ms"] = str(max(0, now - unpack(split_value(packed)[0]).created))
+    error.metadata["age_ms"] = str(max(0, now - unpack_head(packed, stored.value_start).created))
     return error
 
 
@@ -165,53 +162,28 @@ def _put(
     shard: Shard, operation: WriteCollection, stored: StoredCollection, parts: list[Part], now: int
 ) -> tuple[Change, int]:
     """Stores the new value. Returns the change for the replicas, and the number of rows."""
-    key = operation.key
-    edit = Edit(stored.packed, parts)
-    version = version_in(operation.lease_token) or shard.next_version()
-    entry = _entry(shard, operation, stored, version, now)
-    head = pack(entry)
-    packed = Packed(edit.value(head))
-    start = start_of(packed, len(head))
+    key, token = operation.key, operation.lease_token
+    version = version_in(token) or shard.next_version()
+    old = _head(stored)
+    renews = _sets_ttl(operation, old)
+    head = expiry.next_head(shard, key, old, now, operation.ttl_ms, renews, operation.tags, token)
+    head.version, head.collection = version, True
+    if old is not None:
+        shard.origins.inherit(key, head, old.origin or old.version, now)
+    packed = pack_collection(head, Edit(stored.packed, parts), now, stored.now)
+    start = start_of(packed, value_start(packed))
     size = count_in(packed, start)
     check_count(size)
     if has_expiring_fields(packed, start) and not has_expiring_fields(stored.packed, stored.start):
         shard.namespaces.check_expiring_fields(key)
-    content_bytes = len(packed) - start
-    if expire_with_fields(entry, packed, start, now, stored.now):
-        head = pack(entry)
-        packed = Packed(edit.value(head))
-    if not size:
-        head = pack(ids_only_entry(version, now))
-        packed = Packed(edit.value(head))
-    if content_bytes > len(stored.packed) - stored.start or not stored.entry_version:
+    if len(packed) - start > len(stored.packed) - stored.start or not stored.entry_version:
         # Request ids alone may use the headroom, so that a full queue can be drained.
         room.check_write(shard, key, packed)
     shard.put(key, version, packed)
     change = Change(key, version, packed)
     if stored.entry_version and shard.makes_deltas:
-        patch = Patch.of(stored.entry_version, parts, stored.value_start)
-        if patch.size < (len(packed) - len(head)) // 2:
-            change.delta = Change(key, version, head, patch)
+        change.delta = delta(key, packed, parts, stored.entry_version, stored.value_start)
     return change, size
-
-
-def _entry(
-    shard: Shard, operation: WriteCollection, stored: StoredCollection, version: int, now: int
-) -> Entry:
-    """Returns the new entry without its value."""
-    if stored.version and not _sets_ttl(operation, stored, now):
-        expires = _own_expiry(stored, now)
-    else:
-        expires = _expires(shard, operation.key, operation.ttl_ms, now)
-    tags = tags_of(stored.packed) if stored.version else operation.tags
-    entry = Entry(b"", version, now, expires, tags=tags, collection=True)
-    if not stored.version:
-        expiry.limit_to_window(shard, operation.key, entry, operation.lease_token)
-        return entry
-    shard.origins.inherit(operation.key, entry, origin_of(stored.packed), now)
-    if is_provisional(stored.packed):
-        entry.make_provisional(_own_expiry(stored, now))
-    return entry
 
 
 def _unchanged_result(
@@ -234,17 +206,13 @@ def _open(shard: Shard, packed: bytes | None, now: int) -> StoredCollection:
     )
 
 
-def _expires(shard: Shard, key: str, ttl_ms: int, now: int) -> int:
-    return expiry.expiry_times(shard, key, ttl_ms, 0, now)[0]
+def _head(stored: StoredCollection) -> Entry | None:
+    return unpack_head(stored.packed, stored.value_start) if stored.version else None
 
 
-def _own_expiry(stored: StoredCollection, now: int) -> int:
-    return own_expiry(now + stored.ttl_ms if stored.ttl_ms else 0, load_ms_of(stored.packed))
-
-
-def _sets_ttl(operation: WriteCollection, stored: StoredCollection, now: int) -> bool:
-    """Whether the write's time to live applies to an existing collection: if it renews, or there is none."""
-    return operation.renews or (operation.ttl_ms > 0 and not _own_expiry(stored, now))
+def _sets_ttl(operation: WriteCollection, old: Entry | None) -> bool:
+    """Whether the write's time to live applies: if it renews, or the collection is new or has none."""
+    return old is None or operation.renews or (operation.ttl_ms > 0 and not old.expires)
 
 
 def next_expiry_ms(stored: StoredCollection) -> int:

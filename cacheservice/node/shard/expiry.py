@@ -34,6 +34,28 @@ def new_entry(
     return Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
 
 
+def next_head(
+    shard: Shard,
+    key: str,
+    old: Entry | None,
+    now: int,
+    ttl_ms: int = 0,
+    renews: bool = False,
+    tags: tuple[str, ...] = (),
+    token: bytes = b"",
+) -> Entry:
+    """Returns the entry, without value and version, for an edit of `old`; None stands for a missing key.
+
+    An existing entry keeps its tags, and its expiry unless the edit `renews` it.
+    """
+    expires = expiry_times(shard, key, ttl_ms, 0, now)[0] if old is None or renews else old.expires
+    if old is not None:
+        return Entry(b"", 0, now, expires, tags=old.tags).derived_from(old)
+    head = Entry(b"", 0, now, expires, tags=tags)
+    limit_to_window(shard, key, head, token)
+    return head
+
+
 def expiry_times(
     shard: Shard, key: str, ttl_ms: int, stale_ms: int, now: int, stale_if_error_ms: int = 0
 ) -> tuple[int, int, int]:

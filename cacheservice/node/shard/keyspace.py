@@ -20,13 +20,13 @@ from cacheservice.node.collections.encoding import (
     wrong_kind,
 )
 from cacheservice.node.collections.hashes import PackedHash
-from cacheservice.node.collections.stored import NO_IDS, StoredCollection, own_expiry, start_of
+from cacheservice.node.collections.stored import NO_IDS, StoredCollection, start_of, unpack_head
 from cacheservice.node.operations import Transaction
 from cacheservice.node.shard import expiry, reading
 from cacheservice.node.shard.collections import next_expiry_ms
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import Entry, Packed, unpack, value_start
+from cacheservice.store import Entry, value_start
 
 _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
 
@@ -190,11 +190,10 @@ class Keyspace:
     def edit(self, key: str, edit: Edit) -> None:
         """Applies an edit of the key's present `collection`. Raises CollectionTooLarge."""
         check_size(edit.size, self._shard.max_collection_bytes)
-        item, ids = self.item(key), self.collection(key).ids_with(b"")
-        if not (ids or edit.parts):
+        item, parts = self.item(key), self.collection(key).with_ids(edit.parts, b"")
+        if not parts:
             self._stage(key, _MISSING)
             return
-        parts: list[Part] = [*ids, *edit.parts] if ids else [NO_IDS, *edit.parts]
         data = Edit(item.data, parts).value()
         check_count(count_in(data, start_of(data, 0)))
         delta = None if item.parts is None else composed(item.parts, parts)
@@ -272,11 +271,10 @@ class Keyspace:
             return _MISSING
         data = shard.compression.decompress(packed)
         start = value_start(data)
-        head = unpack(Packed(data[:start]))
+        head = unpack_head(data, start)
         origin = head.origin or head.version
         self.origin = min(self.origin or origin, origin)
         if head.collection:
-            head.expires, head.load_ms = own_expiry(head.expires, head.load_ms), 0
             return Item(self._kind_of(data, start), head, data, start, [(0, len(data))])
         return Item("value", head, data, start) if head.is_fresh(now) and not head.absent else _MISSING
 
@@ -303,12 +301,8 @@ class Keyspace:
 
     def _next_head(self, key: str, collection: bool) -> Entry:
         item = self.item(key)
-        expires = item.head.expires if item.kind else expiry.expiry_times(self._shard, key, 0, 0, self.now)[0]
-        tags = item.head.tags if item.kind else ()
-        head = Entry(b"", 0, self.now, expires, tags=tags, collection=collection)
-        if item.kind:
-            return head.derived_from(item.head)
-        expiry.limit_to_window(self._shard, key, head)
+        head = expiry.next_head(self._shard, key, item.head if item.kind else None, self.now)
+        head.collection = collection
         return head
 
     def _exact_expiry(self, key: str, ttl_ms: int) -> int:

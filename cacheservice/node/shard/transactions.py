@@ -10,10 +10,10 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
-from cacheservice.node.collections.edit import Patch, composed
-from cacheservice.node.collections.stored import expire_with_fields, ids_only_entry, start_of
+from cacheservice.node.collections.edit import Edit, composed
+from cacheservice.node.collections.stored import pack_collection, start_of
 from cacheservice.node.operations import Change, Run, Success, Transaction, TransactionResult
-from cacheservice.node.shard import merging, room
+from cacheservice.node.shard import collections, merging, room
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
 from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
@@ -137,14 +137,13 @@ def _commit(
 
 
 def _packed(shard: Shard, key: str, item: Item, version: int, keyspace: Keyspace) -> Packed:
-    head, end = item.head, len(item.data)
+    head = item.head
     head.version = version
     shard.origins.inherit(key, head, keyspace.origin, keyspace.now)
-    if not item.kind:
-        head, end = ids_only_entry(version, keyspace.now), start_of(item.data, item.start)
-    elif head.collection:
-        expire_with_fields(head, item.data, start_of(item.data, item.start), keyspace.now, keyspace.wall_ms)
-    return Packed(pack(head) + item.data[item.start : end])
+    if not head.collection:
+        return Packed(pack(head) + item.data[item.start :])
+    end = len(item.data) if item.kind else start_of(item.data, item.start)
+    return pack_collection(head, Edit(item.data, [(item.start, end)]), keyspace.now, keyspace.wall_ms)
 
 
 def _delta(shard: Shard, key: str, item: Item, packed: Packed, now: int) -> Change | None:
@@ -154,6 +153,4 @@ def _delta(shard: Shard, key: str, item: Item, packed: Packed, now: int) -> Chan
     base, parts = shard.store.peek(key, now), composed(item.parts, [(item.start, len(item.data))])
     if base is None or parts is None:
         return None
-    patch, start = Patch.of(version_of(base), parts, value_start(base)), value_start(packed)
-    is_small = patch.size < (len(packed) - start) // 2
-    return Change(key, version_of(packed), Packed(packed[:start]), patch) if is_small else None
+    return collections.delta(key, packed, parts, version_of(base), value_start(base))
