@@ -33,7 +33,6 @@ from cacheservice.node.operations import (
     GetResult,
     Operation,
     Result,
-    Run,
     Set,
     Transaction,
     Write,
@@ -211,19 +210,19 @@ class Forwarder:
     async def _apply_locally(
         self, budget: RequestBudget, operations: Sequence[Operation]
     ) -> Sequence[Result | None]:
-        def apply(run: Run | None) -> Outcome:
+        def apply(in_turn: bool) -> Outcome:
             # The term may have ended since the operations were routed.
             if self._ownership.has_new_holders_since(budget.term) or any(
                 self._router.next_node(budget, each, NOWHERE) != self._node_id for each in operations
             ):
                 return None
             self._ownership.drop_stale(keys_of(operations))
-            return self._primary.apply(budget, operations, run)
+            return self._primary.apply(budget, operations, in_turn)
 
         if len(operations) == 1 and isinstance(operations[0], Transaction):
-            outcome = await self._transactions.execute(operations[0], budget.deadline, apply)
+            outcome = await self._transactions.execute(operations[0], budget.deadline, partial(apply, True))
         else:
-            outcome = apply(None)
+            outcome = apply(False)
         if outcome is None:
             return [None] * len(operations)
         results = await resolve(outcome)

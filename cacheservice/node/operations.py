@@ -5,7 +5,7 @@ Frequently created classes derive from Record, because mypyc does not compile a 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Final, Protocol, TypeAlias
@@ -286,8 +286,6 @@ class WriteCollection(Write):
 
 
 Run: TypeAlias = Callable[[Any], list[bytes]]
-Steps: TypeAlias = Iterator[list[bytes] | None]
-"""Yields None wherever a transaction may be interrupted, and last its response."""
 
 
 class Transaction(Write):
@@ -303,8 +301,6 @@ class Transaction(Write):
         self.key = self.keys[0]
         self.run = run
         """Takes a `Keyspace`, and returns the response. If it raises, nothing is written."""
-        self.steps: Callable[[Any], Steps] | None = None
-        """The same as `run` in steps, if there are several."""
         self.request = request
         """The request, to be forwarded."""
 

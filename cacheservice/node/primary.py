@@ -40,7 +40,6 @@ from cacheservice.node.operations import (
     Release,
     Renew,
     Result,
-    Run,
     Set,
     SetResult,
     Transaction,
@@ -66,12 +65,8 @@ from cacheservice.node.shard.response_size import (
     too_large,
 )
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.speculation import run_slice
 from cacheservice.node.shard.time_share import TimeShare
 from cacheservice.node.takeover import Acks, Reroute, Takeover
-
-SHORT_MS = 4  # Not Final, which mypyc would inline: tests replace it.
-"""Time after which a transaction is abandoned, to be run in slices."""
 
 
 def postponed() -> CacheServiceError:
@@ -102,19 +97,8 @@ class Primary:
         self.queued: dict[str, int] = {}
         """By key, the number of transactions that wait for its group. New ones must not overtake them."""
 
-    def short_run(self, operation: Transaction) -> Run:
-        """Returns a `Transaction.run` that raises Postponed if steps are left after SHORT_MS."""
-        return operation.run if operation.steps is None else partial(self._run_short, operation)
-
-    def _run_short(self, operation: Transaction, keyspace: Keyspace) -> list[bytes]:
-        assert operation.steps is not None
-        response = run_slice(operation.steps(keyspace), self._clock, SHORT_MS)
-        if response is None:
-            raise postponed()
-        return response
-
     def apply(
-        self, budget: RequestBudget, operations: Sequence[Operation], run: Run | None = None
+        self, budget: RequestBudget, operations: Sequence[Operation], in_turn: bool = False
     ) -> MaybeDeferred[list[Result]]:
         """Applies the operations in order and commits their changes. Returns a result or an error for each.
 
@@ -122,7 +106,7 @@ class Primary:
         nothing, commit the key's present state: the replicas confirm that this node is still its primary.
         That state includes the key's lease, so operations on leases commit it too.
 
-        If a transaction is Postponed, so are the later ones. `TransactionQueue` passes `run` in its turn.
+        If a transaction is Postponed, so are the later ones. `TransactionQueue` passes `in_turn`.
         """
         results: list[Result] = []
         changes: list[Change] = []
@@ -164,7 +148,7 @@ class Primary:
                     ):
                         raise too_large()  # A replica accepts no more changes in one message.
                     left = room - used if position else self._shard.max_response_bytes
-                    result, committed = self._transact(operation, run, refusal, left)
+                    result, committed = self._transact(operation, in_turn, refusal, left)
                     changes += committed
                     positions += [position] * len(committed)
                     used += bytes_in(committed)
@@ -414,22 +398,20 @@ class Primary:
         return result, change
 
     def _transact(
-        self, operation: Transaction, run: Run | None, refusal: CacheServiceError | None, room: int
+        self, operation: Transaction, in_turn: bool, refusal: CacheServiceError | None, room: int
     ) -> tuple[Result, list[Change]]:
         if refusal is not None and (operation.writes or self._ownership.has_too_few_members):
             raise refusal
         if operation.writes:
             self._shard.disk.check(operation.key)
         began = self._clock.now_ms()
-        if run is None:
+        if not in_turn:
             is_behind = bool(self.queued) and any(key in self.queued for key in operation.writes)
             if is_behind or self.time_share.wait_ms(operation.key, began) > 0:
                 raise postponed()
-            run = self.short_run(operation)
         replaced: set[str] = set()
         is_listed = self._forked.is_listing and bool(operation.writes)
-        if is_listed:
-            run = partial(self._run_listed, operation, replaced)
+        run = partial(self._run_listed, operation, replaced) if is_listed else None
         self.observer.begin_transaction(operation)
         try:
             result, changes = transactions.execute(self._shard, self._clock, operation, room, run)
@@ -443,7 +425,7 @@ class Primary:
         return result, changes
 
     def _run_listed(self, operation: Transaction, replaced: set[str], keyspace: Keyspace) -> list[bytes]:
-        """Runs a transaction at once, and adds the keys that it sets or deletes unread to `replaced`."""
+        """Runs a transaction, and adds the keys that it sets or deletes unread to `replaced`."""
         response = operation.run(keyspace)
         replaced.update([key for key in keyspace.replaced if key in keyspace.staged])
         if self._ownership.is_contested and not replaced.issuperset(operation.keys):

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.operations import Result, Run, Transaction
+from cacheservice.node.operations import Result, Transaction
 from cacheservice.node.primary import Primary, is_postponed, postponed
-from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.speculation import Speculation
 from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
 
-SLICE_MS: Final = 2
-MAX_SLICE_MS: Final = 50
 MAX_QUEUED_MS: Final = 250
 """Time after which a transaction goes back to its coordinator, to which silence would look like a failure."""
 
@@ -25,7 +21,7 @@ Outcome = MaybeDeferred[list[Result]] | None
 
 
 class TransactionQueue:
-    """A multilevel queue: short transactions wait neither behind those on slow keys nor behind long ones."""
+    """A multilevel queue: other transactions do not wait behind those on slow keys."""
 
     def __init__(self, shard: Shard, clock: Clock, primary: Primary) -> None:
         self._shard = shard
@@ -36,42 +32,27 @@ class TransactionQueue:
         """The queue for each key in `Primary.queued`."""
         self._short = asyncio.Lock()
         self._slow = asyncio.Lock()
-        self._long = asyncio.Lock()
-        """Held by the transaction that runs in slices, so that there is only one snapshot in memory."""
 
-    async def execute(
-        self, operation: Transaction, deadline: int, apply: Callable[[Run], Outcome]
-    ) -> Outcome:
+    async def execute(self, operation: Transaction, deadline: int, apply: Callable[[], Outcome]) -> Outcome:
         """Calls `apply` in the transaction's turn. Its result is Postponed if that does not come in time."""
         now = self._clock.now_ms()
         start_by = now + min(MAX_QUEUED_MS, (deadline - now) // 4)
-        end_by = deadline - (deadline - now) // 10
         with suppress(TimeoutError):
             if not self._is_behind_group(operation):
-                outcome = await self._run(operation, start_by, end_by, apply)
+                outcome = await self._run(operation.key, start_by, apply)
                 if not is_postponed(outcome):
                     return outcome
             async with self._turn_on_key(self._contended_key(operation), start_by):
                 # A transaction may turn out to need a whole message for itself.
                 for max_bytes in (MAX_LINKED_BYTES, 0):
                     await self._wait_for_replicas(operation, max_bytes, start_by)
-                    if not is_postponed(outcome := await self._run(operation, start_by, end_by, apply)):
+                    if not is_postponed(outcome := await self._run(operation.key, start_by, apply)):
                         return outcome
         return [postponed()]
 
-    async def _run(
-        self, operation: Transaction, start_by: int, end_by: int, apply: Callable[[Run], Outcome]
-    ) -> Outcome:
-        if operation.steps is None or self._long.locked():
-            queue = self._slow if self._share.is_slow(operation.key) else self._short
-            async with self._turn(queue, operation.key, start_by):
-                outcome = apply(self._primary.short_run(operation))
-            if operation.steps is None or not is_postponed(outcome):
-                return outcome
-        async with self._turn(self._long, operation.key, start_by):
-            with closing(Speculation(operation, Keyspace(self._shard, self._clock, operation))) as run:
-                await self._run_slices(run, operation.key, end_by)
-                return apply(run.finish)
+    async def _run(self, key: str, start_by: int, apply: Callable[[], Outcome]) -> Outcome:
+        async with self._turn(self._slow if self._share.is_slow(key) else self._short, key, start_by):
+            return apply()
 
     def _is_behind_group(self, operation: Transaction) -> bool:
         is_large = self._shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES)
@@ -113,22 +94,10 @@ class TransactionQueue:
         finally:
             queue.release()
 
-    async def _run_slices(self, run: Speculation, key: str, end_by: int) -> None:
-        slice_ms = SLICE_MS
-        while True:
-            began = self._clock.now_ms()
-            is_ready = run.advance(self._clock, slice_ms)
-            self._share.record(key, began, self._clock.now_ms())
-            if is_ready:
-                return
-            # On a busy node, a slice is as long as the other work, or the transaction would never end.
-            slice_ms = min(max(SLICE_MS, await self._pause(key, end_by)), MAX_SLICE_MS)
-
-    async def _pause(self, key: str, end_by: int) -> int:
-        """Lets other work run, and returns by how many milliseconds that overran. Raises TimeoutError."""
+    async def _pause(self, key: str, end_by: int) -> None:
+        """Leaves other work its share of the time. Raises TimeoutError if that would last beyond `end_by`."""
         now = self._clock.now_ms()
         wait_ms = self._share.wait_ms(key, now)
         if now + wait_ms > end_by:
             raise TimeoutError
         await asyncio.sleep(wait_ms / 1_000)
-        return int(self._clock.now_ms() - now - wait_ms)

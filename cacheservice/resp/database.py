@@ -28,7 +28,10 @@ from cacheservice.resp.table import lookup
 
 DATABASES: Final = 16
 CPU_SECONDS = 0.3
-"""CPU time after which a transaction is undone. A node that pauses for half a second is excluded."""
+"""CPU time after which a transaction is undone. Waiting for a busy processor does not count.
+
+An uncompiled node needs 0.2 s for a pipeline of 3,000 HSET. A node that pauses for half a second is excluded.
+"""
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 _LOOKUPS_PER_CHECK: Final = 8
 """Reading the CPU time is a system call, which a command on one key does not need."""
@@ -85,26 +88,21 @@ class Database:
         self.random: Random = keyspace.random
         self.messages: list[bytes] = []
         """Channels and messages in turns, which the front end publishes after the commit."""
+        self.script_seconds = 0.0
+        """CPU time of the transaction's scripts in Lua's process, for which the node waits."""
         self._message_bytes = 0
-        self._checked_at = 0.0
-        self._used_seconds = 0.0
+        self._began = 0.0
         self._lookups = 0
 
     def check_time(self) -> None:
         """Raises InvalidArgument if CPU_SECONDS have been used since the first call."""
         now = thread_time()
-        self._used_seconds += now - (self._checked_at or now)
-        self._checked_at = now
-        if self._used_seconds > CPU_SECONDS:
+        self._began = self._began or now
+        if now - self._began + self.script_seconds > CPU_SECONDS:
             raise InvalidArgument(
                 f"a transaction must take at most {CPU_SECONDS * 1_000:.0f} ms of CPU time; "
                 "use fewer commands or keys, or a pipeline without MULTI"
             )
-
-    def pause(self) -> None:
-        """Stops counting CPU time until the next `check_time`."""
-        self.check_time()
-        self._checked_at = 0.0
 
     def call(self, args: list[bytes]) -> Reply:
         """Runs a command. If it raises, undoes its writes and messages, and returns the error."""

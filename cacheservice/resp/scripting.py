@@ -74,7 +74,7 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
     keys, arguments, added = _parse(args)
     may_write = b"no-writes" not in flags_of(args[1]) and args[0].lower() == b"eval"
     calls = _Calls(db, {*keys, *added}, may_write)
-    outcome = "ok"
+    outcome, used_before = "ok", INTERPRETER.used_seconds
     try:
         reply = INTERPRETER.run(args[1], keys, arguments, db.version, calls.call)
         if reply.startswith(_UNDECLARED_REPLY):  # Its writes stand, so `with_keys` must not have it repeated.
@@ -84,6 +84,7 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
         outcome = outcome_of(error)
         raise
     finally:
+        db.script_seconds += INTERPRETER.used_seconds - used_before
         RUNS["undeclared_keys" if calls.undeclared else outcome] += 1
         if calls.undeclared:
             raise Error(" ".join([_UNDECLARED, *[quote(name, "{}:") for name in sorted(calls.undeclared)]]))

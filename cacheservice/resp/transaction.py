@@ -9,7 +9,7 @@ from typing import Final
 from cacheservice.errors import format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.counters import format_integer
-from cacheservice.node.operations import Steps, Transaction
+from cacheservice.node.operations import Transaction
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import hashes, keys, lists, scripting, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, key_of
@@ -53,29 +53,26 @@ class Request:
             ]
             return states + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]
         if len(self.commands) > 1 or self.watched:
-            return list(self.steps(keyspace))[-1] or []
+            return self._run_multi(keyspace)
         database = Database(keyspace, self.database, self.version)
         reply = encode(database.call(self.commands[0]), self.version)
         keyspace.check_size(len(reply))
         return [reply, *database.messages]
 
-    def steps(self, keyspace: Keyspace) -> Steps:
-        replies: list[bytes] = []
+    def _run_multi(self, keyspace: Keyspace) -> list[bytes]:
         for key, version in self.watched.items():
             if keyspace.watch_state(key) != version:
-                yield replies
-                return
+                return []
         database = Database(keyspace, self.database, self.version)
+        database.check_time()
+        replies: list[bytes] = []
         size = 0
         for args in self.commands:
-            if replies:
-                yield None
-            database.check_time()
             replies.append(encode(database.call(args), self.version))
-            database.pause()
+            database.check_time()  # Within `call`, this error would undo only the one command.
             size += len(replies[-1])
             keyspace.check_size(size)
-        yield replies + database.messages
+        return replies + database.messages
 
 
 def build(
@@ -97,8 +94,6 @@ def build(
         _declare(reads, database, names_in(args, found.reads))
         _declare(writes, database, names_in(args, found.writes))
     operation = Transaction(reads, writes, request.run, request)
-    if len(commands) > 1:
-        operation.steps = request.steps
     if len(operation.keys) > 1:
         _check_keys(operation.keys)
     check_command_count(commands)

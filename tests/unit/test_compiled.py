@@ -63,7 +63,6 @@ LEFT_OUT = {
     "node/cluster/joining.py",
     "node/cluster/quorums.py",
     "node/cluster/succession.py",
-    "node/shard/speculation.py",
     "resp/glob.py",
     "resp/lua/interpreter.py",
     "resp/lua/worker.py",

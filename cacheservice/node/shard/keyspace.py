@@ -69,8 +69,6 @@ class Keyspace:
         self.max_value_bytes = shard.max_value_bytes
         self.max_bytes = shard.max_response_bytes
         """Maximum size of the transaction's response and writes together."""
-        self.invalidations = shard.settling.invalidations
-        """Changes when the settle window of a tag or prefix opens."""
         self.origin = 0
         """The lowest origin of the entries that were read, from any of which a write may derive; or 0."""
         self.staged: dict[str, Item] = {}

@@ -60,7 +60,6 @@ class Settling:
         self.is_on = bool(self._keys)
         self.provisional = 0
         """Number of entries whose life was limited to a window."""
-        self.invalidations = 0
         self._clock = clock
         self._namespaces = namespaces
         self._fences = {kind: ChangeTimes() for kind in (FenceKind.TAG, FenceKind.PREFIX) if self.is_on}
@@ -95,7 +94,6 @@ class Settling:
         """Opens the window of a tag or prefix."""
         if not self.is_on:
             return
-        self.invalidations += 1
         if fence.kind in DATABASE_0_KINDS:
             self._database_0_flushed_at = self._clock.now_ms()
         else:

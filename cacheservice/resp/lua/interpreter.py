@@ -45,6 +45,8 @@ class Interpreter:
     """A child process that starts with the first script, and again after a script has exceeded a limit."""
 
     def __init__(self, timer: Callable[[], float] = time.monotonic) -> None:
+        self.used_seconds = 0.0
+        """CPU time of all scripts so far, without their commands."""
         self._lock = threading.Lock()  # Nodes in tests share a process.
         self._child: _Child | None = None
         self._timer = timer
@@ -68,6 +70,7 @@ class Interpreter:
                 self.close()
                 raise
             finally:
+                self.used_seconds += script_seconds
                 excess = max(0.0, script_seconds + time.thread_time() - began - FAST_SECONDS)
                 self._repaid_at = max(self._repaid_at, self._timer()) + excess / SLOW_SHARE
         if outcome != b"RETURN":

@@ -197,9 +197,11 @@ async def test_the_expiry_of_a_field_changes_a_watched_key(cluster: Cluster) -> 
 
 
 @pytest.mark.parametrize("via", ["n1", "n2"])
-async def test_a_long_strict_transaction_gets_its_turn(via: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.node.primary.SHORT_MS", 0)
+async def test_a_postponed_strict_transaction_gets_its_turn(via: str) -> None:
     cluster = await Cluster(namespaces=STRICT).start()
+    for node in cluster.nodes.values():
+        now = node.primary._clock.now_ms()
+        node.primary.time_share.record("slow", now - 400, now)
     assert await run(cluster, f"INCR {A}", f"INCR {A}", via=via) == [":1", ":2"]
 
 

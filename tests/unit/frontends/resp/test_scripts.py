@@ -139,6 +139,16 @@ def test_slow_scripts_get_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -
                 lua.run(LONG_LOOP.encode(), [], [], 2, lambda *_: None)
 
 
+async def test_the_time_in_lua_counts_for_a_transaction(
+    redis: RedisClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one_second = [b"RETURN", b":1\r\n", b"1000000000"]
+    monkeypatch.setattr(scripting.INTERPRETER, "_converse", lambda *_: one_second)
+    replies = await redis.pipeline("MULTI", "INCR k", *["EVAL return 1 k"] * 100, "EXEC")
+    assert "a transaction must take at most" in replies[-1]
+    assert await redis("GET k") is None
+
+
 async def test_a_loaded_script_runs_at_any_node_and_in_multi() -> None:
     async with redis_cluster(2, redis_scripts=True) as cluster:
         first, second = await cluster.connect("n1"), await cluster.connect("n2")

@@ -12,7 +12,7 @@ from cacheservice.node.shard.time_share import TOLERATED_MS
 from cacheservice.resp import database
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.splitting import MAX_PARTS, Split
-from cacheservice.resp.table import MAX_ARGUMENTS
+from cacheservice.resp.table import COMMANDS, MAX_ARGUMENTS
 from cacheservice.resp.transaction import build
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
@@ -24,6 +24,14 @@ async def test_a_transaction_beyond_its_time_writes_nothing(
     assert "CPU time" in (await redis.pipeline("MULTI", *["INCR a"] * 500, "EXEC"))[-1]
     assert "CPU time" in await redis("MSETNX" + " a 1" * 500)
     assert await redis("INCR a") == 1
+
+
+async def test_a_transaction_whose_last_command_exceeds_the_time_writes_nothing(
+    redis: RedisClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(COMMANDS[b"dump"], "run", lambda *_: monkeypatch.setattr(database, "CPU_SECONDS", -1))
+    assert "CPU time" in (await redis.pipeline("MULTI", "INCR a", "DUMP a", "EXEC"))[-1]
+    assert await redis("GET a") is None
 
 
 async def test_postponed_commands_run_once_and_in_order() -> None:
