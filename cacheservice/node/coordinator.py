@@ -27,9 +27,10 @@ from cacheservice.node.operations import (
     Set,
     ValueJoin,
     Write,
+    is_postponed,
     keys_of,
 )
-from cacheservice.node.primary import Primary, is_postponed
+from cacheservice.node.primary import Primary
 from cacheservice.node.routing import MAX_HOPS, Router, date_retries, result_from_peer, set_retry_windows
 from cacheservice.node.shard import reading
 from cacheservice.node.shard.columns import Reads, Row, Writes

@@ -26,7 +26,7 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.deferred import T
+from cacheservice.node.deferred import MaybeDeferred, T
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import (
     Get,
@@ -52,7 +52,6 @@ from cacheservice.node.shard.response_size import (
 )
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
-from cacheservice.node.transaction_queue import Outcome, TransactionQueue
 
 RETRY_MS = (10, 20, 40, 80, 160, 250)
 """Longest pauses before an operation without a reachable primary is routed again. A new term ends a pause."""
@@ -80,7 +79,6 @@ class Forwarder:
         self._transport = transport
         self._primary = primary
         self._agreement = agreement
-        self._transactions = TransactionQueue(shard, clock, primary)
         self.lease_waits = LeaseWaits(self._get_one, shard, clock, max_lease_waiters)
 
     def execute(
@@ -210,19 +208,19 @@ class Forwarder:
     async def _apply_locally(
         self, budget: RequestBudget, operations: Sequence[Operation]
     ) -> Sequence[Result | None]:
-        def apply(in_turn: bool) -> Outcome:
+        def apply() -> MaybeDeferred[list[Result]] | None:
             # The term may have ended since the operations were routed.
             if self._ownership.has_new_holders_since(budget.term) or any(
                 self._router.next_node(budget, each, NOWHERE) != self._node_id for each in operations
             ):
                 return None
             self._ownership.drop_stale(keys_of(operations))
-            return self._primary.apply(budget, operations, in_turn)
+            return self._primary.apply(budget, operations)
 
         if len(operations) == 1 and isinstance(operations[0], Transaction):
-            outcome = await self._transactions.execute(operations[0], budget.deadline, partial(apply, True))
+            outcome = await self._primary.transactions.in_turn(operations[0], budget.deadline, apply)
         else:
-            outcome = apply(False)
+            outcome = apply()
         if outcome is None:
             return [None] * len(operations)
         results = await resolve(outcome)

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from mypy_extensions import mypyc_attr
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, Postponed
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.region_rows import Row
@@ -660,6 +660,11 @@ def is_read_modify_write(operation: Operation) -> bool:
 def is_write(operation: Operation) -> bool:
     """Whether the operation may change an entry."""
     return bool(operation.writes) if isinstance(operation, Transaction) else isinstance(operation, Write)
+
+
+def is_postponed(results: object) -> bool:
+    """Whether `Primary.apply` has postponed the only operation of a batch."""
+    return isinstance(results, list) and len(results) == 1 and isinstance(results[0], Postponed)
 
 
 def keys_of(operations: Sequence[Operation]) -> list[str]:

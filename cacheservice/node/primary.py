@@ -49,12 +49,12 @@ from cacheservice.node.operations import (
     is_read_modify_write,
     keys_of,
 )
+from cacheservice.node.replication.forked_writes import contested
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.routing import MAX_HOPS, date_retry
-from cacheservice.node.shard import merging, reading, transactions, writing
+from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, as_sets
 from cacheservice.node.shard.completions import is_definite_failure
-from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.response_size import (
     ROW_BYTES,
     fit_results,
@@ -65,17 +65,8 @@ from cacheservice.node.shard.response_size import (
     too_large,
 )
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.time_share import TimeShare
 from cacheservice.node.takeover import Acks, Reroute, Takeover
-
-
-def postponed() -> CacheServiceError:
-    return Postponed("the transaction has to wait for its turn")
-
-
-def is_postponed(results: object) -> bool:
-    """Whether `Primary.apply` has postponed the only operation of a batch."""
-    return isinstance(results, list) and len(results) == 1 and isinstance(results[0], Postponed)
+from cacheservice.node.transactions.transactions import Transactions
 
 
 class Primary:
@@ -93,20 +84,16 @@ class Primary:
         self.observer = CommitObserver()
         self.reroute: Reroute | None = None
         """Set by `Coordinator`; see takeover.py."""
-        self.time_share = TimeShare()
-        self.queued: dict[str, int] = {}
-        """By key, the number of transactions that wait for its group. New ones must not overtake them."""
+        self.transactions = Transactions(shard, clock, ownership, replicator.forked)
 
-    def apply(
-        self, budget: RequestBudget, operations: Sequence[Operation], in_turn: bool = False
-    ) -> MaybeDeferred[list[Result]]:
+    def apply(self, budget: RequestBudget, operations: Sequence[Operation]) -> MaybeDeferred[list[Result]]:
         """Applies the operations in order and commits their changes. Returns a result or an error for each.
 
         The caller must have checked `Ownership.may_serve`. Strict reads, and read-modify-writes that change
         nothing, commit the key's present state: the replicas confirm that this node is still its primary.
         That state includes the key's lease, so operations on leases commit it too.
 
-        If a transaction is Postponed, so are the later ones. `TransactionQueue` passes `in_turn`.
+        If a transaction is Postponed, so are the later ones.
         """
         results: list[Result] = []
         changes: list[Change] = []
@@ -141,14 +128,14 @@ class Primary:
             try:
                 if isinstance(operation, Transaction):
                     if has_postponed:
-                        raise postponed()
+                        raise Postponed("an earlier transaction has to wait for its turn")
                     if (
                         changes
                         and len(changes) + len(operation.keys) + len(operations) - position > MAX_BATCH
                     ):
                         raise too_large()  # A replica accepts no more changes in one message.
                     left = room - used if position else self._shard.max_response_bytes
-                    result, committed = self._transact(operation, in_turn, refusal, left)
+                    result, committed = self.transactions.execute(operation, refusal, left, self.observer)
                     changes += committed
                     positions += [position] * len(committed)
                     used += bytes_in(committed)
@@ -377,7 +364,7 @@ class Primary:
     def _apply_one(self, operation: Operation) -> tuple[Result, Change | None]:
         shard, key = self._shard, operation.key
         if self._ownership.is_contested and is_read_modify_write(operation):
-            raise _contested()
+            raise contested()
         if isinstance(operation, Set) and operation.min_replicas > 1:
             owners = len(self._peers.view.ring.owners(key, operation.min_replicas))
             if owners < operation.min_replicas:
@@ -396,43 +383,6 @@ class Primary:
         if isinstance(operation, Write):
             change = self.observer.record(operation, key, change)
         return result, change
-
-    def _transact(
-        self, operation: Transaction, in_turn: bool, refusal: CacheServiceError | None, room: int
-    ) -> tuple[Result, list[Change]]:
-        if refusal is not None and (operation.writes or self._ownership.has_too_few_members):
-            raise refusal
-        if operation.writes:
-            self._shard.disk.check(operation.key)
-        began = self._clock.now_ms()
-        if not in_turn:
-            is_behind = bool(self.queued) and any(key in self.queued for key in operation.writes)
-            if is_behind or self.time_share.wait_ms(operation.key, began) > 0:
-                raise postponed()
-        replaced: set[str] = set()
-        is_listed = self._forked.is_listing and bool(operation.writes)
-        run = partial(self._run_listed, operation, replaced) if is_listed else None
-        self.observer.begin_transaction(operation)
-        try:
-            result, changes = transactions.execute(self._shard, self._clock, operation, room, run)
-        finally:
-            self.time_share.record(operation.key, began, self._clock.now_ms())
-        if is_listed:
-            self._forked.mark_transaction(operation, changes, replaced)
-        for change in changes:
-            if change.key in operation.writes:
-                self.observer.record(operation, change.key, change)
-        return result, changes
-
-    def _run_listed(self, operation: Transaction, replaced: set[str], keyspace: Keyspace) -> list[bytes]:
-        """Runs a transaction, and adds the keys that it sets or deletes unread to `replaced`."""
-        response = operation.run(keyspace)
-        replaced.update([key for key in keyspace.replaced if key in keyspace.staged])
-        if self._ownership.is_contested and not replaced.issuperset(operation.keys):
-            raise _contested()
-        for key in operation.writes:
-            self._forked.edited(key)
-        return response
 
     def _apply_read_only(self, operation: Operation, refusal: CacheServiceError) -> Result:
         """Executes a read while this node refuses writes; raises `refusal` for other operations.
@@ -508,13 +458,6 @@ def _acknowledged(operation: Operation, result: Result, replicas: int) -> Result
             return _too_few_replicas(operation, replicas, "was written, but is only")
         result.replicas = replicas
     return result
-
-
-def _contested() -> NotReady:
-    return NotReady(
-        "no majority: half of the nodes cannot be reached, and may be changing the same key; "
-        "retry when they are back, or in 15 s"
-    )
 
 
 def _too_few_replicas(operation: Set, replicas: int, state: str) -> TooFewReplicas:

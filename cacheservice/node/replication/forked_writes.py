@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.clock import Clock
+from cacheservice.errors import NotReady
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.operations import WRITE, Change, Transaction
@@ -127,3 +128,11 @@ class ForkedWrites:
             self._bytes += size
             listed = self.keys[key] = Listed(self._shard.version(key))
         return listed
+
+
+def contested() -> NotReady:
+    """Returns the error for an edit while `Ownership.is_contested`."""
+    return NotReady(
+        "no majority: half of the nodes cannot be reached, and may be changing the same key; "
+        "retry when they are back, or in 15 s"
+    )

@@ -201,13 +201,13 @@ async def test_a_postponed_strict_transaction_gets_its_turn(via: str) -> None:
     cluster = await Cluster(namespaces=STRICT).start()
     for node in cluster.nodes.values():
         now = node.primary._clock.now_ms()
-        node.primary.time_share.record("slow", now - 400, now)
+        node.primary.transactions.time_share.record("slow", now - 400, now)
     assert await run(cluster, f"INCR {A}", f"INCR {A}", via=via) == [":1", ":2"]
 
 
 async def test_a_postponed_retry_does_not_hide_the_first_attempt(cluster: Cluster) -> None:
     cluster.mute.add("n2")
-    cluster.nodes["n3"].primary.queued[A] = 1
+    cluster.nodes["n3"].primary.transactions.queued[A] = 1
     batch = [transaction(f"INCR {A}"), transaction(f"INCR {B}")]
     relayed = asyncio.ensure_future(resolve(cluster.nodes["n1"].coordinator.route(batch, 5_000, hops_left=1)))
     await cluster.until(lambda: "n3" in cluster.holders(A))

@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, MAX_LOCAL_ARGUMENTS, find_local
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET
-from cacheservice.node.shard.time_share import TOLERATED_MS
+from cacheservice.node.transactions.time_share import TOLERATED_MS
 from cacheservice.resp import database
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.splitting import MAX_PARTS, Split
@@ -40,7 +40,7 @@ async def test_postponed_commands_run_once_and_in_order() -> None:
         primaries = [server._redis.port.gateway._coordinator._primary for server in cluster.servers.values()]
         now = primaries[0]._clock.now_ms()
         for primary in primaries:
-            primary.time_share.record("slow", now - 400, now)
+            primary.transactions.time_share.record("slow", now - 400, now)
         replies = await redis.pipeline(*[f"{name} {key}" for name in ("INCR", "GETDEL") for key in keys])
         assert replies == [1] * len(keys) + [b"1"] * len(keys)
         assert primaries[0]._clock.now_ms() >= now + 100 - TOLERATED_MS

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from cacheservice.node.shard.time_share import MAX_DEBT_MS, TimeShare
+from cacheservice.node.transactions.time_share import MAX_DEBT_MS, TimeShare
 
 
 def test_transactions_get_four_fifths_of_the_time() -> None:

@@ -8,11 +8,12 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from cacheservice.clock import Clock
+from cacheservice.errors import Postponed
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.operations import Result, Transaction
-from cacheservice.node.primary import Primary, is_postponed, postponed
+from cacheservice.node.operations import Result, Transaction, is_postponed
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
+from cacheservice.node.transactions.time_share import TimeShare
 
 MAX_QUEUED_MS: Final = 250
 """Time after which a transaction goes back to its coordinator, to which silence would look like a failure."""
@@ -23,13 +24,13 @@ Outcome = MaybeDeferred[list[Result]] | None
 class TransactionQueue:
     """A multilevel queue: other transactions do not wait behind those on slow keys."""
 
-    def __init__(self, shard: Shard, clock: Clock, primary: Primary) -> None:
+    def __init__(self, shard: Shard, clock: Clock, share: TimeShare, queued: dict[str, int]) -> None:
         self._shard = shard
         self._clock = clock
-        self._primary = primary
-        self._share = primary.time_share
+        self._share = share
+        self._queued = queued
         self._by_key: dict[str, asyncio.Lock] = {}
-        """The queue for each key in `Primary.queued`."""
+        """The queue for each key in `Transactions.queued`."""
         self._short = asyncio.Lock()
         self._slow = asyncio.Lock()
 
@@ -56,17 +57,17 @@ class TransactionQueue:
 
     def _is_behind_group(self, operation: Transaction) -> bool:
         is_large = self._shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES)
-        return is_large or any(key in self._primary.queued for key in operation.writes)
+        return is_large or any(key in self._queued for key in operation.writes)
 
     def _contended_key(self, operation: Transaction) -> str:
         """Returns the written key with the most queued, or else unconfirmed, transactions."""
-        queued, unconfirmed = self._primary.queued, self._shard.unconfirmed.by_key
+        queued, unconfirmed = self._queued, self._shard.unconfirmed.by_key
         keys = operation.writes or operation.keys
         return max(keys, key=lambda key: (queued.get(key, 0), len(unconfirmed.get(key, ()))))
 
     @asynccontextmanager
     async def _turn_on_key(self, key: str, start_by: int) -> AsyncIterator[None]:
-        queued = self._primary.queued
+        queued = self._queued
         queued[key] = queued.get(key, 0) + 1
         try:
             async with self._turn(self._by_key.setdefault(key, asyncio.Lock()), key, start_by):
@@ -101,3 +102,7 @@ class TransactionQueue:
         if now + wait_ms > end_by:
             raise TimeoutError
         await asyncio.sleep(wait_ms / 1_000)
+
+
+def postponed() -> Postponed:
+    return Postponed("the transaction has to wait for its turn")

@@ -1,0 +1,91 @@
+"""The seam between a primary and transactions: each one is executed at once, or postponed to its turn."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.observer import CommitObserver
+from cacheservice.node.operations import Change, Result, Transaction
+from cacheservice.node.replication.forked_writes import ForkedWrites, contested
+from cacheservice.node.shard import transactions
+from cacheservice.node.shard.keyspace import Keyspace
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.transactions.queue import Outcome, TransactionQueue, postponed
+from cacheservice.node.transactions.time_share import TimeShare
+
+
+class Transactions:
+    """Executes the transactions of one primary, within their share of its time."""
+
+    def __init__(self, shard: Shard, clock: Clock, ownership: Ownership, forked: ForkedWrites) -> None:
+        self._shard = shard
+        self._clock = clock
+        self._ownership = ownership
+        self._forked = forked
+        self.time_share = TimeShare()
+        self.queued: dict[str, int] = {}
+        """By key, the number of transactions that wait for its group. New ones must not overtake them."""
+        self._queue = TransactionQueue(shard, clock, self.time_share, self.queued)
+        self._in_turn: Transaction | None = None
+
+    def execute(
+        self, operation: Transaction, refusal: CacheServiceError | None, room: int, observer: CommitObserver
+    ) -> tuple[Result, list[Change]]:
+        """Returns the result and the changes to commit. If it raises, nothing has changed.
+
+        Raises Postponed if the transaction has to wait, and AnswerTooLarge if it needs more than `room`
+        bytes. `refusal` is the present `Ownership.refusal`.
+        """
+        if refusal is not None and (operation.writes or self._ownership.has_too_few_members):
+            raise refusal
+        if operation.writes:
+            self._shard.disk.check(operation.key)
+        began = self._clock.now_ms()
+        if operation is not self._in_turn:
+            is_behind = bool(self.queued) and any(key in self.queued for key in operation.writes)
+            if is_behind or self.time_share.wait_ms(operation.key, began) > 0:
+                raise postponed()
+        replaced: set[str] = set()
+        is_listed = self._forked.is_listing and bool(operation.writes)
+        run = partial(self._run_listed, operation, replaced) if is_listed else None
+        observer.begin_transaction(operation)
+        try:
+            result, changes = transactions.execute(self._shard, self._clock, operation, room, run)
+        finally:
+            self.time_share.record(operation.key, began, self._clock.now_ms())
+        if is_listed:
+            self._forked.mark_transaction(operation, changes, replaced)
+        for change in changes:
+            if change.key in operation.writes:
+                observer.record(operation, change.key, change)
+        return result, changes
+
+    def in_turn(
+        self, operation: Transaction, deadline: int, apply: Callable[[], Outcome]
+    ) -> Awaitable[Outcome]:
+        """Waits for the transaction's turn, and then calls `apply`, which passes it to `Primary.apply`.
+
+        The result is Postponed if the turn does not come in time.
+        """
+        return self._queue.execute(operation, deadline, partial(self._take_turn, operation, apply))
+
+    def _take_turn(self, operation: Transaction, apply: Callable[[], Outcome]) -> Outcome:
+        self._in_turn = operation
+        try:
+            return apply()
+        finally:
+            self._in_turn = None
+
+    def _run_listed(self, operation: Transaction, replaced: set[str], keyspace: Keyspace) -> list[bytes]:
+        """Runs a transaction, and adds the keys that it sets or deletes unread to `replaced`."""
+        response = operation.run(keyspace)
+        replaced.update([key for key in keyspace.replaced if key in keyspace.staged])
+        if self._ownership.is_contested and not replaced.issuperset(operation.keys):
+            raise contested()
+        for key in operation.writes:
+            self._forked.edited(key)
+        return response
