@@ -5,14 +5,14 @@ Frequently created classes derive from Record, because mypyc does not compile a 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, Final, Protocol, TypeAlias
 
 from mypy_extensions import mypyc_attr
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, Postponed
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.region_rows import Row
@@ -286,8 +286,6 @@ class WriteCollection(Write):
 
 
 Run: TypeAlias = Callable[[Any], list[bytes]]
-Steps: TypeAlias = Iterator[list[bytes] | None]
-"""Yields None wherever a transaction may be interrupted, and last its response."""
 
 
 class Transaction(Write):
@@ -303,8 +301,6 @@ class Transaction(Write):
         self.key = self.keys[0]
         self.run = run
         """Takes a `Keyspace`, and returns the response. If it raises, nothing is written."""
-        self.steps: Callable[[Any], Steps] | None = None
-        """The same as `run` in steps, if there are several."""
         self.request = request
         """The request, to be forwarded."""
 
@@ -664,6 +660,11 @@ def is_read_modify_write(operation: Operation) -> bool:
 def is_write(operation: Operation) -> bool:
     """Whether the operation may change an entry."""
     return bool(operation.writes) if isinstance(operation, Transaction) else isinstance(operation, Write)
+
+
+def is_postponed(results: object) -> bool:
+    """Whether `Primary.apply` has postponed the only operation of a batch."""
+    return isinstance(results, list) and len(results) == 1 and isinstance(results[0], Postponed)
 
 
 def keys_of(operations: Sequence[Operation]) -> list[str]:

@@ -8,11 +8,11 @@ import pytest
 
 from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, MAX_LOCAL_ARGUMENTS, find_local
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET
-from cacheservice.node.shard.time_share import TOLERATED_MS
+from cacheservice.node.transactions.time_share import TOLERATED_MS
 from cacheservice.resp import database
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.splitting import MAX_PARTS, Split
-from cacheservice.resp.table import MAX_ARGUMENTS
+from cacheservice.resp.table import COMMANDS, MAX_ARGUMENTS
 from cacheservice.resp.transaction import build
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
@@ -26,13 +26,21 @@ async def test_a_transaction_beyond_its_time_writes_nothing(
     assert await redis("INCR a") == 1
 
 
+async def test_a_transaction_whose_last_command_exceeds_the_time_writes_nothing(
+    redis: RedisClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(COMMANDS[b"dump"], "run", lambda *_: monkeypatch.setattr(database, "CPU_SECONDS", -1))
+    assert "CPU time" in (await redis.pipeline("MULTI", "INCR a", "DUMP a", "EXEC"))[-1]
+    assert await redis("GET a") is None
+
+
 async def test_postponed_commands_run_once_and_in_order() -> None:
     async with redis_cluster(2) as cluster:
         redis, keys = await cluster.connect(), range(10)
         primaries = [server._redis.port.gateway._coordinator._primary for server in cluster.servers.values()]
         now = primaries[0]._clock.now_ms()
         for primary in primaries:
-            primary.time_share.record("slow", now - 400, now)
+            primary.transactions.time_share.record("slow", now - 400, now)
         replies = await redis.pipeline(*[f"{name} {key}" for name in ("INCR", "GETDEL") for key in keys])
         assert replies == [1] * len(keys) + [b"1"] * len(keys)
         assert primaries[0]._clock.now_ms() >= now + 100 - TOLERATED_MS
