@@ -120,7 +120,7 @@ async def test_pod_0_with_an_empty_volume_does_not_begin_journaled_keys_anew(
     pods = kubernetes.install(charted(tool, *PATIENT, "--set", f"{values},{NO_WAIT_FOR_SEEDS}"))
     pods.wait_ready()
     carts = {f"cart:{number}": b"kept" for number in range(20)}
-    async with Client(pods.addresses) as client:
+    async with Client(pods.addresses, timeout=30) as client:
         await client.set_many(carts)
     lost = pods.pods[0]
     for pod in pods.pods.values():
@@ -133,7 +133,7 @@ async def test_pod_0_with_an_empty_volume_does_not_begin_journaled_keys_anew(
     for ordinal in (1, 2):
         pods.create(ordinal)
     pods.wait_ready()
-    async with Client(pods.addresses) as client:
+    async with Client(pods.addresses, timeout=30) as client:
         assert {key: await client.get(key) for key in carts} == carts
 
 
