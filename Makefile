@@ -126,7 +126,7 @@ $(addprefix $(VENV)/,run test dev docs benchmark): $(VENV)/made pyproject.toml
 # Rewritten only when the sources differ, so that a deleted file causes a new build, and a new __pycache__ does not.
 build/sources: FORCE
 	@mkdir -p build && find cacheservice tests benchmarks -name __pycache__ -prune -o -type f -exec cksum {} + | sort > $@.new && { cmp -s $@.new $@ || mv $@.new $@; }
-build/compiled/made build/unoptimised/made: $(VENV)/dev build/sources deploy/wheel/compiler_flags.py
+build/compiled/made build/unoptimised/made: $(VENV)/dev build/sources deploy/wheel/prepare_compiler.py
 	rm -rf $(@D) && mkdir $(@D) && tar -cf - --exclude __pycache__ README.md cacheservice tests benchmarks | tar -xf - -C $(@D)
 	sed '$(if $(findstring unoptimised,$@),s/opt_level = "3"/opt_level = "0"/)' pyproject.toml > $(@D)/pyproject.toml
 	ln -s ../../deploy ../../docs ../../clients ../../proto ../../.tools ../../.venv-proto $(@D)

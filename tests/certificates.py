@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trustme
 
-from cacheservice.certificates import Tls
+from cacheservice.util.certificates import Tls
 
 NAME = "cacheservice.test"
 """What certificates of nodes have beside the addresses."""

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import grpc
 
-from cacheservice.certificates import Pems
 from cacheservice.errors import CacheServiceError
-from cacheservice.wire import STATUS_DETAILS_KEY, from_call
+from cacheservice.util.certificates import Pems
+from cacheservice.wire.status import STATUS_DETAILS_KEY, from_call
 
 
 def open_channel(address: str, options: Sequence[tuple[str, int]], pems: Pems | None) -> grpc.aio.Channel:

@@ -23,13 +23,13 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from typing import NamedTuple
 
 from benchmarks.harness import servers
-from cacheservice.address import split_address
 from cacheservice.client import Client
 from cacheservice.client.client import Routing
 from cacheservice.client.commands import MAX_ON_STREAM
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import wait_until
 from cacheservice.testing.relay import Relay
+from cacheservice.util.address import split_address
 
 GOAL_SECONDS = 2.0
 GIVE_UP_SECONDS = 10.0

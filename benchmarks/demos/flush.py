@@ -28,7 +28,7 @@ from benchmarks.harness.steady_load import print_table
 from cacheservice import Client
 from cacheservice.testing import ProcessCluster
 from cacheservice.tools.loadgen.zipf import zipf
-from cacheservice.units import format_duration
+from cacheservice.util.units import format_duration
 
 PICTURE = Path(__file__).resolve().parents[2] / "docs/images/flush.png"
 GOAL = 0.2

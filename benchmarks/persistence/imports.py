@@ -25,7 +25,7 @@ from benchmarks.harness import servers
 from benchmarks.harness.load_client import key_of
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import SyncClient
-from cacheservice.address import split_address
+from cacheservice.util.address import split_address
 
 AT_A_TIME = 1_000
 GOAL_SECONDS = 120

@@ -53,7 +53,7 @@ from cacheservice.store import POLICIES, Entry, Store, cost_of_one, pack
 from cacheservice.tools.traces.formats import FORMATS, read_trace
 from cacheservice.tools.traces.keys import MAX_SIZE
 from cacheservice.tools.traces.request import Request
-from cacheservice.units import normalize_size
+from cacheservice.util.units import normalize_size
 
 TraceOption = Annotated[
     Path, typer.Option("--trace", help="The access log.", exists=True, dir_okay=False, readable=True)

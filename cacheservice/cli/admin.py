@@ -49,7 +49,7 @@ from cacheservice.v1.cluster_pb2 import (
     Topology,
     WatchTopologyRequest,
 )
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 _MEMBER_COLUMNS = ("node_id", "address", "state", "zone", "failure_domain", "weight", "version", "reason")
 _STATE_PREFIX = "MEMBER_STATE_"

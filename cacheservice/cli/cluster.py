@@ -20,7 +20,7 @@ from cacheservice.cli.output import DEFAULT_TARGET, fail, pluralize
 from cacheservice.cli.supervisor import describe_exit
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
-from cacheservice.setting_names import ENV_PREFIX
+from cacheservice.util.setting_names import ENV_PREFIX
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE
 
 HOST = "127.0.0.1"

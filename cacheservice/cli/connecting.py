@@ -12,16 +12,16 @@ from typing import Annotated, Any, NoReturn, TypeVar
 
 import typer
 
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.cli.output import fail, split_targets
 from cacheservice.client import Client
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.rpc.channel import CallFailed, ConnectFailed
-from cacheservice.setting_names import flag_of, variable_of
+from cacheservice.util.certificates import Certificates, Tls
+from cacheservice.util.setting_names import flag_of, variable_of
 from cacheservice.v1 import admin_pb2
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_DEAD, Member, Topology
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 _HELP = {
     "tls_ca": "A PEM file with the CA certificates that verify the nodes. Enables TLS.",

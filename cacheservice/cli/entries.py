@@ -35,10 +35,10 @@ from cacheservice.client import Client, EntryInfo, Invalidated, Lookup, Outcome,
 from cacheservice.errors import CacheServiceError, InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_FLUSH_SECONDS
 from cacheservice.rpc.channel import CallFailed
-from cacheservice.units import format_duration
+from cacheservice.util.units import format_duration
 from cacheservice.v1.admin_pb2 import FlushRequest, StatsRequest, StatsResponse
 from cacheservice.v1.cache_pb2 import Gap, WatchRequest, WatchResponse
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 Key = Annotated[str, typer.Argument(help="The key.")]
 Raw = Annotated[bool, typer.Option("--raw", help="Do not decompress values that a client has compressed.")]

@@ -12,14 +12,14 @@ from typing import Annotated
 import typer
 from pydantic import ByteSize, TypeAdapter
 
-from cacheservice.address import split_address
 from cacheservice.cli.connecting import open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
 from cacheservice.cli.output import DEFAULT_TARGET, Target, duration_parser, fail, pluralize, split_targets
 from cacheservice.tools.postgres.invalidator import Invalidator
 from cacheservice.tools.postgres.mapping import Table, parse_mapping
 from cacheservice.tools.postgres.status import Status, serve_status
-from cacheservice.units import normalize_size
+from cacheservice.util.address import split_address
+from cacheservice.util.units import normalize_size
 
 _MIN_WAL_BYTES = 64 * 1024**2
 

@@ -12,8 +12,8 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from cacheservice.address import may_have_password
 from cacheservice.cli.redis_hints import command_hint, usage_hint
+from cacheservice.util.address import may_have_password
 
 _CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 110}
 _SECTIONS = {

@@ -10,10 +10,10 @@ from typing import Annotated, Any, Final, NoReturn, TypeVar
 
 import typer
 
-from cacheservice.address import split_address, split_list
 from cacheservice.errors import CacheServiceError, Unavailable
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.units import A_DURATION, format_duration, parse_duration
+from cacheservice.util.address import split_address, split_list
+from cacheservice.util.units import A_DURATION, format_duration, parse_duration
 
 DEFAULT_TARGET = "127.0.0.1:7700"
 

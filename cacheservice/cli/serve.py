@@ -16,7 +16,6 @@ import typer
 import uvloop
 from pydantic import BaseModel, ByteSize
 
-from cacheservice.address import join_address, split_address
 from cacheservice.cli.exit_watchdog import start_exit_watchdog
 from cacheservice.cli.log import configure_logging
 from cacheservice.cli.output import fail
@@ -37,7 +36,8 @@ from cacheservice.server.config import (
 from cacheservice.server.process.memory import SLACK_BYTES, configure_allocator
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
-from cacheservice.setting_names import ENV_PREFIX, flag_of
+from cacheservice.util.address import join_address, split_address
+from cacheservice.util.setting_names import ENV_PREFIX, flag_of
 
 _log = logging.getLogger(__name__)
 

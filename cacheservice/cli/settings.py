@@ -21,8 +21,8 @@ from cacheservice.server.config import (
     RegionSettings,
     Settings,
 )
-from cacheservice.setting_names import ENV_PREFIX, flag_of, variable_of
-from cacheservice.units import A_DURATION, A_SIZE
+from cacheservice.util.setting_names import ENV_PREFIX, flag_of, variable_of
+from cacheservice.util.units import A_DURATION, A_SIZE
 
 _CLIENT_VARIABLES = ("TARGET", "TLS_TOKEN")
 """Environment variables, without their prefix, that client commands read and that are not node settings."""

@@ -14,7 +14,7 @@ from cacheservice.errors import format_names
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.status import ClusterStatus, Finding, merge_statuses, named_nodes
 from cacheservice.v1.admin_pb2 import StatusRequest, StatusResponse
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 _ROUNDS = 2
 """After the targets, the nodes that they know are asked, and then those that these know."""

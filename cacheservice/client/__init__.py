@@ -1,6 +1,5 @@
 """The client for Python applications."""
 
-from cacheservice.certificates import Tls
 from cacheservice.client.client import Client
 from cacheservice.client.collections.collection import CollectionWrite, Incremented, MembersWrite, Popped
 from cacheservice.client.collections.hash import Hash
@@ -28,6 +27,7 @@ from cacheservice.client.values.results import (
     Warmed,
 )
 from cacheservice.client.values.typed import PydanticCodec
+from cacheservice.util.certificates import Tls
 
 __all__ = [
     "Client",

@@ -13,8 +13,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 from weakref import WeakSet
 
-from cacheservice.address import split_list
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.client.aio.driver import AsyncioDriver
 from cacheservice.client.batching.abandoned import AbandonedCall
 from cacheservice.client.batching.batch import (
@@ -74,8 +72,10 @@ from cacheservice.client.values.results import (
 from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable, format_key
-from cacheservice.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.telemetry.otel import Telemetry, sdk, traceparent_of_call
+from cacheservice.util.address import split_list
+from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import cache_pb2 as pb
 
 if TYPE_CHECKING:

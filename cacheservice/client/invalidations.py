@@ -28,10 +28,10 @@ from cacheservice.errors import (
     Overloaded,
     Unavailable,
 )
-from cacheservice.otel import sdk
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.telemetry.otel import sdk
 from cacheservice.v1.cluster_pb2 import Topology
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 WAITED_FOR_REPEAT = "not sent, because an invalidation of unknown outcome must be repeated first"
 _MIN_ATTEMPT_SECONDS = 1.0

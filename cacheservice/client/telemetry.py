@@ -10,7 +10,7 @@ from opentelemetry import context, trace
 from opentelemetry.trace import SpanKind, StatusCode, set_span_in_context
 
 from cacheservice.client.values.results import Outcome
-from cacheservice.otel import CALL, SCOPE, Attributes, Telemetry, error_type, server
+from cacheservice.telemetry.otel import CALL, SCOPE, Attributes, Telemetry, error_type, server
 
 _PARENT_SPAN = context.create_key("cacheservice.parent_span")
 

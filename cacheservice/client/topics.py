@@ -26,7 +26,7 @@ from cacheservice.errors import (
 )
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.v1 import topics_pb2 as pb
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 MAX_SEEN: Final = 100
 """Maximum number of topic epochs whose last sequence number a subscription remembers."""

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
-from cacheservice.address import split_list
 from cacheservice.client.commands import Commands
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.load import CachingOptions, Load, running_loads
@@ -24,6 +23,7 @@ from cacheservice.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from cacheservice.util.address import split_list
 
 T = TypeVar("T")
 Work: TypeAlias = Callable[[Commands[bytes]], Coroutine[Any, Any, T]]

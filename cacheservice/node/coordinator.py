@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from cacheservice.errors import AnswerTooLarge, Postponed, WrongOwner
-from cacheservice.latency import CALL_WAITS, OWNERS, CallWaits
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -36,6 +35,7 @@ from cacheservice.node.shard import reading
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import chain
+from cacheservice.telemetry.latency import CALL_WAITS, OWNERS, CallWaits
 
 
 class _Attempt:

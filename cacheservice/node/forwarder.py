@@ -21,7 +21,6 @@ from cacheservice.errors import (
     WrongOwner,
     format_key,
 )
-from cacheservice.latency import OWNERS, WaitingFor
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
@@ -52,6 +51,7 @@ from cacheservice.node.shard.response_size import (
 )
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
+from cacheservice.telemetry.latency import OWNERS, WaitingFor
 
 RETRY_MS = (10, 20, 40, 80, 160, 250)
 """Longest pauses before an operation without a reachable primary is routed again. A new term ends a pause."""

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from cacheservice.clock import Clock
-from cacheservice.latency import LOAD, WaitingFor
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import Get, GetResult, Operation, Result
 from cacheservice.node.shard.response_size import fit_results
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
+from cacheservice.telemetry.latency import LOAD, WaitingFor
 
 WAITER_BYTES = 8 * 1024
 """Approximate size of a wait, with its task and the longest key."""

@@ -21,6 +21,8 @@ from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.export.exporter import Exporter
 from cacheservice.node.export.listing import Listing
 from cacheservice.node.forwarder import Forwarder
+from cacheservice.node.invalidation.coordination import Invalidations
+from cacheservice.node.invalidation.sender import FenceSender
 from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.handoff import Handoff
@@ -28,8 +30,6 @@ from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.rebalancing.transfer import HotReplicas, Transfer
 from cacheservice.node.region_messages import Action, RegionsConfig, RegionTransport, Request, Response
 from cacheservice.node.regions.regions import Regions
-from cacheservice.node.replication.fence_sender import FenceSender
-from cacheservice.node.replication.invalidations import Invalidations
 from cacheservice.node.replication.reconciliation import Reconciliation
 from cacheservice.node.replication.repair import HintedHandoff
 from cacheservice.node.replication.replica import Replica

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 from mypy_extensions import i64
 
 from cacheservice.clock import Clock
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import namespace_of
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.disk.journal import PendingRecords

@@ -24,7 +24,6 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_hexdigest
 
-from cacheservice.files import create_private, stamp_of, sync_folder
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
@@ -42,6 +41,7 @@ from cacheservice.persistence.format import (
 )
 from cacheservice.persistence.manifest import MANIFEST_FILES, ManifestFile
 from cacheservice.store import Dictionary
+from cacheservice.util.files import create_private, stamp_of, sync_folder
 
 _log = logging.getLogger(__name__)
 

@@ -21,7 +21,6 @@ from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
 from xxhash import xxh3_64, xxh3_64_intdigest
 from zstandard import COMPRESSOBJ_FLUSH_BLOCK, FRAME_HEADER, ZstdCompressor, ZstdDecompressor
 
-from cacheservice.files import create_private
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import (
@@ -37,6 +36,7 @@ from cacheservice.persistence.blocks import (
 from cacheservice.persistence.disk_clock import FileTime, Reading
 from cacheservice.persistence.threads import batch_scheduling, yield_cpu
 from cacheservice.store import Dictionary
+from cacheservice.util.files import create_private
 
 MAGIC: Final = b"cacheservice snapshot "
 FORMAT: Final = 2

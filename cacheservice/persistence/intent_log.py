@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Final
 
 from cacheservice.clock import uptime
-from cacheservice.files import sync_folder
 from cacheservice.node.shard.disk.intents import UnsavedChanges, WriteIntents
 from cacheservice.node.shard.disk.journal import Journal
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
@@ -38,6 +37,7 @@ from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, number_of
 from cacheservice.persistence.manifest import modes_of
 from cacheservice.persistence.threads import in_thread
+from cacheservice.util.files import sync_folder
 
 _log = logging.getLogger(__name__)
 

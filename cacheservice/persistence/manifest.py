@@ -12,10 +12,10 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from xxhash import xxh3_64_hexdigest
 
-from cacheservice.files import sync_folder
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.persistence.disk_clock import Reading
 from cacheservice.persistence.format import InvalidFile, write_all
+from cacheservice.util.files import sync_folder
 
 MANIFEST_FILES: Final = ("manifest.1", "manifest.2")
 RESERVED_BYTES: Final = 64 << 10

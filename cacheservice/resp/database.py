@@ -11,8 +11,7 @@ from time import thread_time
 from typing import Final
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, NamespaceFull, PermissionDenied, WrongKind
-from cacheservice.limits import MAX_KEY_BYTES
-from cacheservice.names import (
+from cacheservice.keys import (
     DATABASE_MARK,
     ESCAPED_MARK,
     is_in_database_0,
@@ -20,6 +19,7 @@ from cacheservice.names import (
     to_bytes,
     to_text,
 )
+from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.shard.keyspace import Keyspace

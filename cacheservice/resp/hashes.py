@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cacheservice.names import unescape
+from cacheservice.keys import unescape
 from cacheservice.node.collections.hashes import NEVER, ExpiringValue, PackedHash
 from cacheservice.node.counters import format_integer
 from cacheservice.resp.database import Database

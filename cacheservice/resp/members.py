@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.errors import InvalidArgument
+from cacheservice.keys import escape
 from cacheservice.limits import MAX_COLLECTION_ELEMENTS, MAX_MEMBER_BYTES
-from cacheservice.names import escape
 from cacheservice.node.collections.encoding import count_in
 from cacheservice.resp.database import Database
 from cacheservice.resp.glob import Glob

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cacheservice.names import unescape
+from cacheservice.keys import unescape
 from cacheservice.node.collections.sets import PackedSet, difference, intersection, union
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import ONE_TAG

@@ -6,7 +6,7 @@ import re
 from math import isinf, isnan
 from typing import Final
 
-from cacheservice.names import unescape
+from cacheservice.keys import unescape
 from cacheservice.node.collections.sorted_sets import PackedSortedSet, Scored, ScoreRange
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import ONE_TAG

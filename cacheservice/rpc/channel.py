@@ -11,7 +11,6 @@ from urllib.parse import quote
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from cacheservice.certificates import Certificates
 from cacheservice.rpc.http2.blocking import PolledCall, PolledConnection, Poller, real_time
 from cacheservice.rpc.http2.blocking_channel import BlockingChannel
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
@@ -19,6 +18,7 @@ from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel, Connector
 from cacheservice.rpc.http2.headers import encode_headers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, MAX_AGE_SECONDS, PROBE_SECONDS
+from cacheservice.util.certificates import Certificates
 
 __all__ = [
     "CONNECT_SECONDS",

@@ -14,7 +14,7 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from cacheservice.remote_clock import MAX_DRIFT
+from cacheservice.util.remote_clock import MAX_DRIFT
 
 CLOCK_HEADER: Final = "cacheservice-clock-ms"
 """The response header with the first reading of the server's clock."""

@@ -21,8 +21,6 @@ from urllib.parse import unquote
 import grpc
 from opentelemetry.context import attach
 
-from cacheservice.address import join_address
-from cacheservice.certificates import Certificates, Pems, names_in_pem
 from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.rpc.http2.connection import MAX_HEADER_BYTES, MAX_STREAMS
@@ -51,8 +49,10 @@ from cacheservice.rpc.server import (
 )
 from cacheservice.rpc.timing import QueueDelayEstimator, SlowRequestTracker
 from cacheservice.rpc.traces import HEADER, caller_context
-from cacheservice.wire import STATUS_DETAILS_KEY
-from cacheservice.wire_format import parse_request
+from cacheservice.util.address import join_address
+from cacheservice.util.certificates import Certificates, Pems, names_in_pem
+from cacheservice.wire.format import parse_request
+from cacheservice.wire.status import STATUS_DETAILS_KEY
 
 MAX_IN_FLIGHT = 64
 """Maximum number of a pipelined stream's requests that wait for their responses."""

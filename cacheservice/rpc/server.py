@@ -24,7 +24,6 @@ from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from cacheservice.certificates import Certificates
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
@@ -33,13 +32,14 @@ from cacheservice.errors import (
     InternalError,
     Overloaded,
 )
-from cacheservice.latency import CallWaits
 from cacheservice.rpc.deadlines import CLOCK_ID, DEADLINE_HEADER, clock_ms
 from cacheservice.rpc.http2.dispatch import UNKNOWN_CALLERS as UNKNOWN_CALLERS
 from cacheservice.rpc.http2.headers import CallStatus, Metadata, trailers
 from cacheservice.rpc.http2.memory_budget import ConnectionBudget as ConnectionBudget
 from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
-from cacheservice.wire import status_code, to_status
+from cacheservice.telemetry.latency import CallWaits
+from cacheservice.util.certificates import Certificates
+from cacheservice.wire.status import status_code, to_status
 
 _log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final
 
-from cacheservice.latency import CallWaits, waits_of_next_call
 from cacheservice.rpc.server import LATE_SECONDS, OnSlow
+from cacheservice.telemetry.latency import CallWaits, waits_of_next_call
 
 MARGIN: Final = 2.0
 """Safety factor: a request is accepted if its timeout is at least this multiple of its expected wait."""

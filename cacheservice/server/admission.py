@@ -10,7 +10,7 @@ from urllib.parse import quote
 from cacheservice.errors import NotReady, Overloaded
 from cacheservice.node.budgets import UNRESTRICTED, Budget
 from cacheservice.rpc.server import OVERLOAD_RETRY_MS, CallCheck, Identity
-from cacheservice.wire import CLUSTER_HEADER
+from cacheservice.wire.status import CLUSTER_HEADER
 
 _CLUSTER_SERVICE: Final = "/cacheservice.v1.ClusterService/"
 

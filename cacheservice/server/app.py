@@ -9,8 +9,6 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from cacheservice.address import is_wildcard, join_address, split_address
-from cacheservice.certificates import names_in
 from cacheservice.clock import SystemClock
 from cacheservice.errors import format_names
 from cacheservice.frontends.grpc.cache import CacheServicer
@@ -74,7 +72,9 @@ from cacheservice.server.status import NodeStatus
 from cacheservice.server.telemetry.region_stats import region_stats
 from cacheservice.server.telemetry.telemetry import VERSION, NodeTelemetry
 from cacheservice.server.watch import Watches
-from cacheservice.wire import INVALIDATIONS
+from cacheservice.util.address import is_wildcard, join_address, split_address
+from cacheservice.util.certificates import names_in
+from cacheservice.wire.status import INVALIDATIONS
 
 _log = logging.getLogger(__name__)
 

@@ -35,11 +35,11 @@ from pydantic_settings import (
     TomlConfigSettingsSource,
 )
 
-from cacheservice.address import is_wildcard, join_address, split_address
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_TTL_SECONDS
-from cacheservice.setting_names import ENV_PREFIX
-from cacheservice.units import normalize_size, parse_duration
+from cacheservice.util.address import is_wildcard, join_address, split_address
+from cacheservice.util.certificates import Certificates, Tls
+from cacheservice.util.setting_names import ENV_PREFIX
+from cacheservice.util.units import normalize_size, parse_duration
 
 KiB = 1024
 MiB = 1024 * KiB

@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from cacheservice.namespace import FOLLOWER_NAMESPACE
+from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.node.node import NodeConfig
 from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode

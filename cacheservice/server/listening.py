@@ -5,12 +5,12 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 
-from cacheservice.address import split_address
 from cacheservice.rpc.builtin.server import BuiltinServer
 from cacheservice.rpc.grpcio import GrpcioServer
 from cacheservice.rpc.server import CallerAccounts, MemoryBudget, Server, ServerOptions
 from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
+from cacheservice.util.address import split_address
 
 
 def rpc_servers(

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Unavailable
-from cacheservice.names import to_bytes
+from cacheservice.keys import to_bytes
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.backlog import Delivery, DeliveryQueue, MessagePosition, Source, TopicPattern
@@ -25,7 +25,7 @@ from cacheservice.server.config import Settings
 from cacheservice.server.peers.transport import GrpcTopicTransport
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 
 HEARTBEAT_SECONDS = 10.0
 BYTES_PER_STEP = 64 * 1024

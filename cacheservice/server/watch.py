@@ -10,10 +10,10 @@ from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.shard.events import Backlog, Events, Lost, Notification
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.remote_clock import RemoteClock
 from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.codecs import watch as watch_codec
 from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.util.remote_clock import RemoteClock
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)

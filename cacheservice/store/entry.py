@@ -98,7 +98,7 @@ class Entry(Record):
         self.provisional = provisional
         """Whether the value may come from a lagging origin, so that nothing may extend its life."""
         self.origin = origin
-        """An earlier version that invalidations compare instead of `version`, or 0; see shard/origins.py."""
+        """A lower version that invalidations compare instead, or 0; see shard/source_versions.py."""
 
     @property
     def is_plain(self) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from cacheservice.errors import ResourceExhausted
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import namespace_of
 from cacheservice.store.segment import HASH_BITS
 from cacheservice.store.stats import Usage
 from cacheservice.store.store import FoundEntry, RemovedEntry, Store

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import namespace_of
 from cacheservice.store.dictionary import bytes_saved
 from cacheservice.store.entry import is_compressed
 from cacheservice.store.segment import Segment

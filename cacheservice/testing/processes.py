@@ -19,11 +19,11 @@ from typing import Any, Self
 
 import grpc
 
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.server.config import Settings
-from cacheservice.setting_names import ENV_PREFIX, variable_of
 from cacheservice.testing.reaper import doomed_group
+from cacheservice.util.certificates import Certificates, Tls
+from cacheservice.util.setting_names import ENV_PREFIX, variable_of
 from cacheservice.v1.admin_pb2 import SnapshotRequest, SnapshotResponse, StatsRequest, StatsResponse
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE, DescribeRequest, Topology

@@ -10,9 +10,9 @@ from pathlib import Path
 from threading import Thread
 from typing import Any, Self
 
-from cacheservice.address import split_address
 from cacheservice.testing.processes import ProcessCluster
 from cacheservice.testing.relay import Relay, Streams
+from cacheservice.util.address import split_address
 
 
 class _Link(Relay):

@@ -33,13 +33,13 @@ from cacheservice.errors import (
     Unavailable,
     WrongKind,
 )
-from cacheservice.files import create_private, sync_folder
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.tools.importers.copier import call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
+from cacheservice.util.files import create_private, sync_folder
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 SETTLE_SECONDS = 30.0
 """How long a backup waits for nodes whose entries no replica can list."""

@@ -12,7 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 from cacheservice.__main__ import main
-from cacheservice.node.replication.invalidations import Invalidations
+from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.shard.tombstones import Fence
 
 _remove = Invalidations._remove

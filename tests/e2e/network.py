@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from cacheservice.address import join_address
 from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.util.address import join_address
 from tests.e2e.processes import wait_settled
 
 # Workers of this and other test runs work at the same time, and each needs addresses of its own.

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from cacheservice.certificates import Tls
 from cacheservice.client import SyncClient
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
+from cacheservice.util.certificates import Tls
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT, BatchGetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.peer_pb2 import (
@@ -21,7 +21,7 @@ from cacheservice.v1.peer_pb2 import (
     PeerServiceExchangeResponse,
 )
 from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 PATIENT = (
     *("--replication-timeout-seconds", "10", "--forward-timeout-seconds", "20"),

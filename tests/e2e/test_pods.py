@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cacheservice.address import join_address
 from cacheservice.client import Client
 from cacheservice.testing import wait_until
+from cacheservice.util.address import join_address
 from tests.e2e.deploy.rendering import Tool, charted, with_prefix
 from tests.e2e.full_caches import TIMEOUT_SECONDS, update_full_pods
 from tests.e2e.pods import Kubernetes

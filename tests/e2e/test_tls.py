@@ -16,12 +16,12 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from cacheservice.address import split_address
-from cacheservice.certificates import Tls
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.errors import Unavailable
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
+from cacheservice.util.address import split_address
+from cacheservice.util.certificates import Tls
 from tests.certificates import NAME, Authority, flags_of
 from tests.e2e.processes import patient_cluster
 

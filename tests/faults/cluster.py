@@ -13,9 +13,9 @@ from pathlib import Path
 
 import grpc
 
-from cacheservice.address import join_address
 from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.testing.processes import DEADLINE_SECONDS
+from cacheservice.util.address import join_address
 from cacheservice.v1.cluster_pb2 import DescribeRequest
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.e2e.network import OBSERVER, NetworkOfHosts

@@ -26,7 +26,7 @@ from cacheservice.rpc.http2.header_reader import HeaderReader
 from cacheservice.rpc.http2.headers import CallStatus, encode_headers, timeout_header, trailers
 from cacheservice.rpc.http2.refused_streams import MANY
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import FieldCounter, parse_large
+from cacheservice.wire.format import FieldCounter, parse_large
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
 from tests.unit.rpc.http2.test_header_reader import expect, read
 

@@ -40,7 +40,7 @@ from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import parse_request
+from cacheservice.wire.format import parse_request
 from tests.fuzz import resp, shortcuts
 from tests.unit.rpc.both_ends import Heard, joining
 

@@ -10,9 +10,9 @@ import pytest
 
 from cacheservice.errors import INVALIDATION_KEY, REFUSED, NoOwnerReachable, ResourceExhausted
 from cacheservice.node.cluster.flushes import MAX_FLUSHES
+from cacheservice.node.invalidation import flusher
 from cacheservice.node.operations import TO_LOAD, Get, GetResult, Increment, Set, Touch
 from cacheservice.node.region_messages import RegionsConfig
-from cacheservice.node.replication import flusher
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
 from cacheservice.node.tasks import resolve

@@ -16,9 +16,9 @@ from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.topology import TopologyWatch
 from cacheservice.errors import Unavailable
-from cacheservice.futures import UPKEEP
-from cacheservice.otel import TracedFuture
 from cacheservice.rpc.channel import ClientCall
+from cacheservice.telemetry.otel import TracedFuture
+from cacheservice.util.futures import UPKEEP
 
 _log = logging.getLogger(__name__)
 

@@ -34,7 +34,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_ATTEMPT_SECONDS, MAX_TRACES
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 _RETRYABLE = (Unavailable, NoOwnerReachable, NotReady, WrongOwner)
 """Errors after which an operation may be retried on another node."""

@@ -33,11 +33,11 @@ from cacheservice.client.cluster.nodes import CUT_OFF, MAX_REFUSALS, PENALTY_SEC
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, NotReady, Unauthenticated, Unavailable
-from cacheservice.otel import sdk
 from cacheservice.ring import Ring
 from cacheservice.rpc.channel import PROBE_SECONDS
+from cacheservice.telemetry.otel import sdk
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 Item = TypeVar("Item")
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from cacheservice.certificates import Certificates
 from cacheservice.client.cluster.deadlines import DeadlineChannel
 from cacheservice.rpc.channel import BlockingChannel, Channel, ClientCall, ConnectFailed, node_connector, stub
+from cacheservice.util.certificates import Certificates
 from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, topics_pb2
-from cacheservice.wire import EXCHANGE, from_call
+from cacheservice.wire.status import EXCHANGE, from_call
 
 if TYPE_CHECKING:
     from cacheservice.v1.admin_pb2_grpc import AdminServiceAsyncStub

@@ -16,7 +16,7 @@ from cacheservice.rpc.channel import (
     encode_headers,
 )
 from cacheservice.rpc.deadlines import DEADLINE_HEADER, ClockEstimate
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 MAX_CLOCKS = 256
 """Maximum number of nodes behind one address whose clocks are remembered."""

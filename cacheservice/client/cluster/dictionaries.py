@@ -5,17 +5,17 @@ from __future__ import annotations
 import struct
 from importlib import import_module
 
-from cacheservice.compressed import (
+from cacheservice.limits import MAX_BATCH
+from cacheservice.rpc.channel import encode_headers
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.compressed import (
     DICTIONARY_BYTES,
     MAX_DICTIONARIES,
     Decompressor,
     dictionary_number,
     has_zstandard,
 )
-from cacheservice.limits import MAX_BATCH
-from cacheservice.rpc.channel import encode_headers
-from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import DICTIONARIES_HEADER, ZSTANDARD
+from cacheservice.wire.status import DICTIONARIES_HEADER, ZSTANDARD
 
 
 def dictionaries_header() -> bytes:

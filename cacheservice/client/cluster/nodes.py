@@ -9,8 +9,6 @@ from math import inf
 from typing import TypeVar
 from urllib.parse import quote
 
-from cacheservice.address import endpoint
-from cacheservice.certificates import Certificates
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.dictionaries import dictionaries_header
 from cacheservice.errors import (
@@ -25,10 +23,12 @@ from cacheservice.errors import (
     Unavailable,
 )
 from cacheservice.limits import MAX_ATTEMPT_SECONDS
-from cacheservice.otel import sdk
 from cacheservice.rpc.channel import BlockingChannel, CallFailed, Channel, ConnectFailed, encode_headers
+from cacheservice.telemetry.otel import sdk
+from cacheservice.util.address import endpoint
+from cacheservice.util.certificates import Certificates
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
-from cacheservice.wire import CLUSTER_HEADER, from_call
+from cacheservice.wire.status import CLUSTER_HEADER, from_call
 
 MAX_REFUSALS = 3
 """Maximum number of extra rounds over all addresses when nodes refuse an operation as not ready."""

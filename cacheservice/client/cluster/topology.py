@@ -10,9 +10,9 @@ from typing import Any
 from cacheservice.client.cluster import sides
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.futures import UPKEEP
-from cacheservice.otel import untraced_context
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.telemetry.otel import untraced_context
+from cacheservice.util.futures import UPKEEP
 from cacheservice.v1.cluster_pb2 import (
     DescribeRequest,
     Topology,

@@ -11,7 +11,7 @@ from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.errors import CacheServiceError
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 ReadLeased = Callable[[str], Awaitable[LeasedRead]]
 """Reads a key, and takes its lease if its value has to be loaded."""

@@ -15,9 +15,9 @@ from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
 from cacheservice.client.loading.load import CachingOptions, Load
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, Overloaded, Unavailable, format_key
-from cacheservice.futures import UPKEEP
 from cacheservice.limits import MAX_BATCH
-from cacheservice.otel import untraced_context
+from cacheservice.telemetry.otel import untraced_context
+from cacheservice.util.futures import UPKEEP
 
 _log = logging.getLogger(__name__)
 

@@ -34,7 +34,6 @@ from cacheservice.client.values.arguments import (
     checked_texts,
 )
 from cacheservice.client.values.values import Values
-from cacheservice.error_copies import copy_error
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -43,7 +42,8 @@ from cacheservice.errors import (
     UndecodableValue,
     format_key,
 )
-from cacheservice.futures import shield_quietly
+from cacheservice.util.error_copies import copy_error
+from cacheservice.util.futures import shield_quietly
 
 _log = logging.getLogger(__name__)
 

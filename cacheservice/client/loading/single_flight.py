@@ -35,7 +35,6 @@ from cacheservice.client.loading.load import (
     timeout_or_none,
 )
 from cacheservice.client.telemetry import ClientTelemetry
-from cacheservice.error_copies import copy_error, detached
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -45,8 +44,9 @@ from cacheservice.errors import (
     Unavailable,
     format_key,
 )
-from cacheservice.futures import UPKEEP
-from cacheservice.otel import untraced_context
+from cacheservice.telemetry.otel import untraced_context
+from cacheservice.util.error_copies import copy_error, detached
+from cacheservice.util.futures import UPKEEP
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)

@@ -22,8 +22,8 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.results import SetResult
 from cacheservice.client.values.values import Values
-from cacheservice.error_copies import copy_error
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, OutcomeUnknown, Unavailable
+from cacheservice.util.error_copies import copy_error
 
 _log = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from cachetools import LRUCache
 
 from cacheservice.client.batching.batch import Versioned
+from cacheservice.keys import namespace_of
 from cacheservice.limits import MAX_KEY_BYTES
-from cacheservice.namespace import namespace_of
 
 MAX_PREFIXES = 100
 MAX_REMEMBERED = 10_000

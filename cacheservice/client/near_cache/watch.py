@@ -12,8 +12,8 @@ from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.near_cache.store import NearCacheStore
 from cacheservice.errors import Unavailable
-from cacheservice.remote_clock import RemoteClock
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.util.remote_clock import RemoteClock
 from cacheservice.v1 import cache_pb2 as pb
 
 _UNCONFIRMED = (0.0, 0)

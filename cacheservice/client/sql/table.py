@@ -20,7 +20,7 @@ from cacheservice.client.sql.decoding import Format, Misfit, each, fields, in_sl
 from cacheservice.client.sql.source import METADATA, Connect, Reading, Report
 from cacheservice.client.values.arguments import checked_text
 from cacheservice.errors import InvalidArgument
-from cacheservice.names import unescape
+from cacheservice.keys import unescape
 
 Kind = Literal["value", "hash", "list", "set", "sorted_set", "entries"]
 OnMisfit = Literal["error", "null"]

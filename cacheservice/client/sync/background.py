@@ -23,8 +23,9 @@ from cacheservice.client.batching.abandoned import AbandonedWrites
 from cacheservice.client.client import Client
 from cacheservice.client.sync import forking
 from cacheservice.client.sync.event_loop import new_event_loop
-from cacheservice.futures import UPKEEP
-from cacheservice.greenlets import (
+from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
+from cacheservice.util.futures import UPKEEP
+from cacheservice.util.greenlets import (
     Gate,
     GreenletGate,
     is_patched,
@@ -32,8 +33,7 @@ from cacheservice.greenlets import (
     start_real_thread,
     unpatched,
 )
-from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
-from cacheservice.threads import try_start_thread
+from cacheservice.util.threads import try_start_thread
 
 T = TypeVar("T")
 

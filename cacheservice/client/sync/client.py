@@ -13,7 +13,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from weakref import WeakMethod, finalize
 
-from cacheservice.certificates import Tls
 from cacheservice.client.client import Client, Routing, with_members
 from cacheservice.client.collections.collection import Member
 from cacheservice.client.collections.hash import Hash
@@ -59,6 +58,7 @@ from cacheservice.client.values.results import Warmed
 from cacheservice.client.values.typed import codec_for_type
 from cacheservice.client.values.values import Values
 from cacheservice.errors import DeadlineExceeded
+from cacheservice.util.certificates import Tls
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm

@@ -36,9 +36,9 @@ from cacheservice.client.sync.session import Call, Session
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.codecs import Value
 from cacheservice.errors import CacheServiceError
-from cacheservice.otel import sdk, traceparent_of_call
 from cacheservice.rpc.channel import CallFailed, real_time
-from cacheservice.threads import try_start_thread
+from cacheservice.telemetry.otel import sdk, traceparent_of_call
+from cacheservice.util.threads import try_start_thread
 from cacheservice.v1 import cache_pb2 as pb
 
 T = TypeVar("T")

@@ -8,9 +8,9 @@ import socket
 from concurrent.futures import Future
 from typing import Any
 
-from cacheservice.greenlets import is_patched, new_poll
 from cacheservice.rpc.channel import real_time
-from cacheservice.threads import try_start_thread
+from cacheservice.util.greenlets import is_patched, new_poll
+from cacheservice.util.threads import try_start_thread
 
 __all__ = ["new_event_loop"]
 

@@ -15,9 +15,9 @@ from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.errors import CacheServiceError
-from cacheservice.otel import untraced_context
 from cacheservice.rpc.channel import BlockingChannel, real_time
-from cacheservice.threads import try_start_thread
+from cacheservice.telemetry.otel import untraced_context
+from cacheservice.util.threads import try_start_thread
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 
 T = TypeVar("T")

@@ -25,8 +25,8 @@ from cacheservice.client.batching.router import CHECK_SECONDS, Router
 from cacheservice.client.sync.driver import BlockingDriver, Result
 from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.errors import CacheServiceError, OutcomeUnknown
-from cacheservice.greenlets import refuse_eventlet
 from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
+from cacheservice.util.greenlets import refuse_eventlet
 
 _LEADER: Final = 0
 _MAX_CATCH_UP_POLLS: Final = 8

@@ -20,7 +20,7 @@ from cacheservice.client.loading.load import raisable
 from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
 from cacheservice.client.sync.forking import refuse_if_finalizing, warn_if_uwsgi_will_fork
 from cacheservice.client.values.arguments import Duration, WrongFunction, call_sync
-from cacheservice.greenlets import is_patched
+from cacheservice.util.greenlets import is_patched
 
 
 class _Stopped(RuntimeError):

@@ -24,7 +24,7 @@ from cacheservice.server.gateway import (
     resolve,
 )
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 
 BYTES_PER_STEP = 1024 * 1024
 """Bytes of values that are encoded before the event loop serves other calls."""

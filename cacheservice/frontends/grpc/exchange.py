@@ -58,7 +58,7 @@ from cacheservice.server.gateway import (
     then,
 )
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import DICTIONARIES_HEADER, ZSTANDARD, to_status
+from cacheservice.wire.status import DICTIONARIES_HEADER, ZSTANDARD, to_status
 
 
 def requests(message: pb.ExchangeRequest) -> Iterable[pb.ExchangeRequest]:

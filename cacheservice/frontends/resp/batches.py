@@ -16,12 +16,12 @@ from typing import Any, Final
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed, WrongKind
 from cacheservice.frontends.resp.errors import error_reply, outcome_of
 from cacheservice.frontends.resp.requests import GET, READ, SET, WRITE, Request
-from cacheservice.latency import CallWaits, waits_of_next_call
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.resp.protocol import OK, Reply, encode
 from cacheservice.rpc.server import ConnectionBudget, no_room
 from cacheservice.server.gateway import Caller, Deferred, Gateway, GetOutcome, Reads, Set, Writes, then
 from cacheservice.server.telemetry.redis_stats import RedisStats
+from cacheservice.telemetry.latency import CallWaits, waits_of_next_call
 
 MAX_WINDOW_KEYS: Final = 256
 MAX_WINDOW_BYTES: Final = 256 * 1024

@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import namespace_of
 from cacheservice.server.gateway import Caller, Gateway
 from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
 

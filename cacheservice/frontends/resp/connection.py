@@ -14,7 +14,6 @@ from typing import Any, Final, Protocol, TypeVar
 
 from cachetools import LRUCache
 
-from cacheservice.certificates import names_in
 from cacheservice.frontends.resp.batches import (
     FREE_BYTES,
     INITIAL_TRANSACTIONS,
@@ -36,6 +35,7 @@ from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway
 from cacheservice.server.telemetry.redis_stats import RedisStats
+from cacheservice.util.certificates import names_in
 
 UNAUTHENTICATED_BYTES: Final = 16 * 1024
 """Maximum size of a command before authentication."""

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.registry import command, find_local
-from cacheservice.names import prefix_to_text, to_bytes, to_text
+from cacheservice.keys import prefix_to_text, to_bytes, to_text
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.protocol import Encoded, Error, Push, Reply
 from cacheservice.resp.table import lookup, wrong_arity

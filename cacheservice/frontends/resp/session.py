@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 
-from cacheservice.address import join_address
 from cacheservice.errors import Unauthenticated
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.registry import command
 from cacheservice.resp.database import DATABASES
 from cacheservice.resp.protocol import OK, Error, Map, Reply, Status, Verbatim
 from cacheservice.resp.table import SYNTAX, integer, shown, wrong_arity
+from cacheservice.util.address import join_address
 
 REDIS_VERSION = "7.4.0"
 """The version by which clients choose their commands: the first with expiring hash fields."""

@@ -13,7 +13,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.region_messages import TIMEOUT_MS, RegionTransport, Request, Response
 from cacheservice.node.regions.outbox.outbox import Peer
 from cacheservice.node.regions.parts import Part, by_primary
-from cacheservice.remote_clock import MAX_DRIFT
+from cacheservice.util.remote_clock import MAX_DRIFT
 
 RETRY_SECONDS = 1.0
 MEMBER_TIMEOUT_MS = 2_000

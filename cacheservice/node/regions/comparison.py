@@ -12,13 +12,13 @@ from xxhash import xxh3_64_intdigest
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.region_messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
 from cacheservice.node.region_rows import REMOVAL, VALUE, Row
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
 from cacheservice.node.regions.outbox.outbox import Outbox
-from cacheservice.node.replication.invalidations import Invalidations
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence, FenceKind

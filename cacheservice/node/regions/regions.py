@@ -14,6 +14,7 @@ from cacheservice.node.cluster.configuration import FINAL, Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
 from cacheservice.node.region_messages import (
@@ -31,13 +32,12 @@ from cacheservice.node.regions.arrival import Arrival, removal
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.calls import Link, Members
 from cacheservice.node.regions.comparison import Comparison, differs
-from cacheservice.node.regions.custody import Custody
 from cacheservice.node.regions.fences import RegionFences
 from cacheservice.node.regions.outbox.outbox import PENDING, UNNEEDED, Outbox, Peer
 from cacheservice.node.regions.outbox.recorder import Recorder
+from cacheservice.node.regions.outbox_replication import Custody
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
-from cacheservice.node.replication.invalidations import Invalidations
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import Fence
 from cacheservice.node.tasks import resolve

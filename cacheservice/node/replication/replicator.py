@@ -13,7 +13,6 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewReplicas, format_key
-from cacheservice.latency import CALL_WAITS, REPLICAS
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
@@ -28,6 +27,7 @@ from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
 from cacheservice.node.takeover import Acks, Takeover
+from cacheservice.telemetry.latency import CALL_WAITS, REPLICAS
 
 TIMEOUTS_PER_REQUEST: Final = 4
 """Number of replication timeouts after which a request counts as lost, even if its node responds to pings."""

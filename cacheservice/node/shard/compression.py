@@ -11,8 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, cast
 
-from cacheservice.compressed import MAX_COMPRESSIBLE_BYTES, MAX_DICTIONARIES, MIN_COMPRESSIBLE_BYTES
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import (
     MIN_SAVING,
@@ -29,6 +28,7 @@ from cacheservice.store import (
     train,
     value_size,
 )
+from cacheservice.wire.compressed import MAX_COMPRESSIBLE_BYTES, MAX_DICTIONARIES, MIN_COMPRESSIBLE_BYTES
 
 SAMPLE_BYTES: Final = 1024 * 1024
 """Total size of the sample values on which a dictionary is trained."""

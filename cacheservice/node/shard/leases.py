@@ -16,8 +16,8 @@ from random import Random
 from typing import Final
 
 from cacheservice.clock import Clock
+from cacheservice.keys import namespace_of
 from cacheservice.limits import SHORT_LEASE_MS
-from cacheservice.namespace import namespace_of
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import Lease, LeaseState, LoadFailure
 from cacheservice.node.shard.namespaces import Namespaces

@@ -14,8 +14,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
-from cacheservice.names import is_in_database_0
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import is_in_database_0, namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, Fence, FenceKind, plain_kind
 from cacheservice.store import Entry, Packed, is_collection, is_provisional, ttl_of, unpack, value_start

@@ -20,9 +20,9 @@ from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.shard.leases import Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.origins import Origins
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES
 from cacheservice.node.shard.settling import Settling
+from cacheservice.node.shard.source_versions import Origins
 from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters

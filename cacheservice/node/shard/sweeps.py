@@ -8,7 +8,7 @@ from heapq import nlargest
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import namespace_of
 from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import Fence, FenceKind, plain_kind
 from cacheservice.store import PartitionedStore, Store, Usage, dead_before

@@ -13,7 +13,7 @@ from typing import NamedTuple, assert_never
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
-from cacheservice.names import is_in_database_0
+from cacheservice.keys import is_in_database_0
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.store import origin_of, tags_of

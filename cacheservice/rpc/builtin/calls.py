@@ -51,7 +51,7 @@ from cacheservice.rpc.server import (
 )
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.rpc.traces import HEADER, caller_context
-from cacheservice.wire_format import CHECKED_BYTES, LargeRequest, parse_request
+from cacheservice.wire.format import CHECKED_BYTES, LargeRequest, parse_request
 
 RESPONSE_GRACE_SECONDS: Final = 1.0
 """Time after a call's deadline in which a finished response may still be sent."""

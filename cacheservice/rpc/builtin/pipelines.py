@@ -20,7 +20,7 @@ from cacheservice.rpc.http2.memory_budget import COPIES, ConnectionBudget
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.server import Method, Pipeline, call_status, internal_error
 from cacheservice.rpc.timing import TIMER_SECONDS, QueueDelayEstimator, SlowRequestTracker
-from cacheservice.wire_format import CHECKED_BYTES, LargeRequest, parse_request
+from cacheservice.wire.format import CHECKED_BYTES, LargeRequest, parse_request
 
 MAX_IN_FLIGHT = 64
 """Maximum number of pending responses per stream. Further requests wait."""

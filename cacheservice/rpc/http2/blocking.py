@@ -20,8 +20,6 @@ from math import ceil
 from time import monotonic
 from typing import Any, Final
 
-from cacheservice.address import endpoint
-from cacheservice.greenlets import new_poll
 from cacheservice.rpc.deadlines import reading_in
 from cacheservice.rpc.http2.calls import CallFailed, failure_of, stream_failure
 from cacheservice.rpc.http2.channel import Connector, describe_error
@@ -30,7 +28,9 @@ from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.headers import is_grpc_response
 from cacheservice.rpc.http2.protocol import NO_LINGER, PING
 from cacheservice.rpc.http2.receiver import End
-from cacheservice.threads import try_start_thread
+from cacheservice.util.address import endpoint
+from cacheservice.util.greenlets import new_poll
+from cacheservice.util.threads import try_start_thread
 
 READ_BYTES: Final = 64 * 1024
 """Size of each socket read. Python allocates it every time, from 128 KiB on with extra system calls."""

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from cacheservice.futures import shield_quietly
 from cacheservice.rpc.deadlines import CLOCK_HEADER, ServerClock, reading_in
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
@@ -22,6 +21,7 @@ from cacheservice.rpc.http2.headers import (
 )
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.receiver import End
+from cacheservice.util.futures import shield_quietly
 
 _PROXY_CODES: Final = (CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE)
 """Status codes that a proxy may send after losing the server, which may have executed the call."""

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Any, Generic, Self, TypeVar
 
-from cacheservice.address import endpoint
-from cacheservice.error_copies import copy_error
-from cacheservice.futures import UPKEEP
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
 from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
+from cacheservice.util.address import endpoint
+from cacheservice.util.error_copies import copy_error
+from cacheservice.util.futures import UPKEEP
 
 
 class Connector:

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from cacheservice.certificates import names_in
 from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMany
 from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
+from cacheservice.util.certificates import names_in
 
 _log = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from cacheservice.node.shard.quotas import Quota
 from cacheservice.rpc.server import UNKNOWN_CALLERS, CallCheck, Identity
 from cacheservice.server.auth.rules import AccessFile, Action, Permission, Principal
 from cacheservice.v1.collections_pb2 import ListPushRequest
-from cacheservice.wire import EXCHANGE, INVALIDATIONS
+from cacheservice.wire.status import EXCHANGE, INVALIDATIONS
 
 _log = logging.getLogger(__name__)
 

@@ -24,13 +24,13 @@ from pydantic import (
 )
 
 from cacheservice.errors import PermissionDenied, format_key
-from cacheservice.files import WatchedFile
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.budgets import Accounts
 from cacheservice.node.shard.quotas import Quota
 from cacheservice.server.codecs.columns import MAX_DISTINCT_ERRORS
 from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.config import Size
+from cacheservice.util.files import WatchedFile
 
 _log = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from cacheservice.ring import hash_tag
 from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_, with_attempt
 from cacheservice.store import tags_of
 from cacheservice.v1 import collections_pb2 as pb
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 
 _MISSING: Final = (GetOutcome.MISS, GetOutcome.ABSENT)
 _RULES: Final = {int(rule): rule for rule in AddRule}

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeVar, cast
 
-from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS
 from cacheservice.node.operations import DeleteResult, Result
@@ -14,8 +13,9 @@ from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
-from cacheservice.wire import from_status, to_status
-from cacheservice.wire_format import tag, varint, with_column
+from cacheservice.wire.compressed import MAX_DICTIONARIES
+from cacheservice.wire.format import tag, varint, with_column
+from cacheservice.wire.status import from_status, to_status
 
 Cell = TypeVar("Cell")
 ReadRow = tuple[int, bytes, int, int, int, CacheServiceError | None]

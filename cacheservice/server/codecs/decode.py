@@ -42,7 +42,7 @@ from cacheservice.node.shard.columns import with_errors, without_rows
 from cacheservice.node.shard.stats.hourly_reads import HOURS
 from cacheservice.v1 import admin_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import ViewedMessage
+from cacheservice.wire.format import ViewedMessage
 
 MAX_LEASE_WAIT_MS = 60_000
 MIN_PERIOD_SECONDS = 0.001

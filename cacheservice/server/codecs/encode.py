@@ -25,7 +25,7 @@ from cacheservice.server.codecs import collections
 from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire_format import tag, varint
+from cacheservice.wire.format import tag, varint
 
 _VALUE = tag(pb.GetResponse.VALUE_FIELD_NUMBER)
 _RESPONSE = tag(pb.GetResult.RESPONSE_FIELD_NUMBER)

@@ -19,7 +19,7 @@ from cacheservice.server.codecs.decode import Decoded
 from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
-from cacheservice.wire_format import varint
+from cacheservice.wire.format import varint
 
 _ID_TAG: Final = b"\x08"
 """The tag of field 1 as a varint: `batch_id` for clients, and `request_id` for peers."""

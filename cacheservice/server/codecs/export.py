@@ -21,7 +21,7 @@ from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.server.codecs import decode
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import ExportCursor
-from cacheservice.wire_format import tag, varint
+from cacheservice.wire.format import tag, varint
 
 _MAX_TOKEN_BYTES = 256 * 1024
 _END = bound_at(len(Guarantee) << 64)

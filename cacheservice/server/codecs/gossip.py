@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import lru_cache
 
-from cacheservice.address import split_address
 from cacheservice.errors import InvalidArgument
 from cacheservice.membership import Member, Phase, State
 from cacheservice.membership import messages as gossip
+from cacheservice.util.address import split_address
 from cacheservice.v1 import cluster_pb2, peer_pb2
 
 _MAX_NAME = 300

@@ -7,7 +7,7 @@ from typing import Any, Final
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.names import DATABASE_0_TAG
+from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_COPY,
@@ -47,7 +47,7 @@ from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections, decode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 _OUTCOMES: Final = {outcome.value: outcome for outcome in GetOutcome}
 _FENCE_FIELDS: Final[dict[FenceKind, tuple[str, ...]]] = {

@@ -11,7 +11,6 @@ from collections.abc import MutableMapping, Sequence
 
 from zstandard import ZstdError
 
-from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Patch
@@ -34,6 +33,7 @@ from cacheservice.store import (
 from cacheservice.store.entry import FLAGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
+from cacheservice.wire.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 
 _log = logging.getLogger(__name__)
 

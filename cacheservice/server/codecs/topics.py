@@ -11,7 +11,7 @@ from cacheservice.node.pubsub.transport import Interest
 from cacheservice.server.codecs.decode import key_
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
-from cacheservice.wire_format import ViewedMessage
+from cacheservice.wire.format import ViewedMessage
 
 MAX_MESSAGE_BYTES: Final = 1024 * 1024
 """Maximum size of the value of a message."""

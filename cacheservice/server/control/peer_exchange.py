@@ -10,7 +10,6 @@ from typing import Any
 from cachetools import LRUCache
 
 from cacheservice.clock import Clock
-from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.errors import (
     CacheServiceError,
     ClusterIdMismatch,
@@ -42,7 +41,8 @@ from cacheservice.server.peers.gossip import Gossip
 from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire import to_status
+from cacheservice.wire.compressed import MAX_DICTIONARIES
+from cacheservice.wire.status import to_status
 
 _EXPIRING = frozenset(("export", "forward", "owned", "scan", "topics"))
 """Kinds of requests that are of no use to anybody after their timeout."""

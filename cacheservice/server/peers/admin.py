@@ -10,7 +10,7 @@ from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import admin_pb2 as pb
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 _METHODS: Final = {
     "stats": "Stats",

@@ -9,7 +9,6 @@ from contextvars import Context
 from functools import partial
 from weakref import WeakSet
 
-from cacheservice.certificates import Certificates
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.rpc.channel import (
     CONNECT_SECONDS,
@@ -22,7 +21,8 @@ from cacheservice.rpc.channel import (
     node_connector,
 )
 from cacheservice.server.peers.requests import RequestBatcher
-from cacheservice.wire import PEER_EXCHANGE, from_call
+from cacheservice.util.certificates import Certificates
+from cacheservice.wire.status import PEER_EXCHANGE, from_call
 
 REFUSAL_SECONDS = 0.1
 REDIAL_SECONDS = 0.25

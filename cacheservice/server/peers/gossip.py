@@ -42,7 +42,7 @@ from cacheservice.server.peers.pod_names import PodNames
 from cacheservice.server.peers.seeds import Seeds
 from cacheservice.server.process.background import supervise
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire import from_call, lacks_tls
+from cacheservice.wire.status import from_call, lacks_tls
 
 REMEMBERED_MS = 60_000
 """How long a refusal stays valid if the node then stops responding, since it may only be restarting.

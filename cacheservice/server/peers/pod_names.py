@@ -7,8 +7,8 @@ import re
 import socket
 from typing import Final
 
-from cacheservice.address import split_address
 from cacheservice.server.peers.seeds import Seeds
+from cacheservice.util.address import split_address
 
 MAX_LOOKUPS: Final = 2
 """Maximum number of lookups at a time. They cannot be cancelled, and share threads with those of seeds."""

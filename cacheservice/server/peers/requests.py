@@ -45,7 +45,7 @@ from cacheservice.server.codecs.columns import listed
 from cacheservice.server.codecs.peer import fill_operation, fill_request_ids, result_from_proto
 from cacheservice.server.codecs.replication import ReplicaCompressor
 from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 _log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ import random
 import socket
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from cacheservice.address import join_address, split_address
+from cacheservice.util.address import join_address, split_address
 
 _log = logging.getLogger(__name__)
 

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
-from cacheservice.latency import OWNERS, REPLICAS, WaitingFor
 from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
 from cacheservice.node.operations import Change, Operation, Result, bytes_in
@@ -35,9 +34,10 @@ from cacheservice.server.peers.requests import (
     replicated_bytes,
     unreachable,
 )
+from cacheservice.telemetry.latency import OWNERS, REPLICAS, WaitingFor
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.v1.topics_pb2 import PublishRequest
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 _NO_ADDRESS = "has no known address"
 FORWARDS = "forwards"

@@ -26,7 +26,7 @@ from cacheservice.server.config import PEER_SLACK, RegionSettings, Settings
 from cacheservice.server.regions.payloads import Payloads
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import regions_pb2 as pb
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 _log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.status import merge_statuses
 from cacheservice.v1 import admin_pb2
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 FRESH_SECONDS: Final = 1.0
 """Time for which a report is cached."""

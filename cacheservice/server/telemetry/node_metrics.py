@@ -10,8 +10,6 @@ from dataclasses import dataclass, field
 
 from opentelemetry.sdk.metrics.export import Metric
 
-from cacheservice.certificates import Certificates
-from cacheservice.latency import REASONS
 from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.cluster.availability import Availability, Cause, Served
 from cacheservice.node.node import Node
@@ -19,7 +17,6 @@ from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, NamespaceSize
-from cacheservice.otel import Labels
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
@@ -34,6 +31,9 @@ from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
 from cacheservice.store import FACTORS, Store
+from cacheservice.telemetry.latency import REASONS
+from cacheservice.telemetry.otel import Labels
+from cacheservice.util.certificates import Certificates
 
 NAMESPACE = "cacheservice.namespace"
 RESOURCE_LABEL = "cacheservice.resource"

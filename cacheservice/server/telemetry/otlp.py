@@ -22,8 +22,8 @@ from opentelemetry.sdk.metrics.export import (
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
-from cacheservice.otel import SCOPE
 from cacheservice.server.process.background import supervise
+from cacheservice.telemetry.otel import SCOPE
 
 _log = logging.getLogger(__name__)
 

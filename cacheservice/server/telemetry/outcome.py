@@ -9,9 +9,9 @@ from typing import Any, Final
 from google.rpc.code_pb2 import Code
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.otel import Labels
 from cacheservice.rpc.server import Aborted, Context
-from cacheservice.wire import status_code
+from cacheservice.telemetry.otel import Labels
+from cacheservice.wire.status import status_code
 
 AT_DEADLINE_SECONDS: Final = 0.05
 """A cancellation this close to the deadline counts as a timeout: the client's timer fires slightly earlier.

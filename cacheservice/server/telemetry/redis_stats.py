@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from cacheservice.latency import CallWaits
 from cacheservice.resp import scripting
 from cacheservice.rpc.server import LATE_SECONDS
 from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
+from cacheservice.telemetry.latency import CallWaits
 
 
 class RedisStats:

@@ -15,7 +15,7 @@ from opentelemetry.sdk.metrics.export import (
     Sum,
 )
 
-from cacheservice.otel import Labels
+from cacheservice.telemetry.otel import Labels
 
 MetricValues = float | Mapping[Labels, float]
 """The value of a metric, or its values by their attributes."""

@@ -12,13 +12,13 @@ from heapq import heappush, heappushpop, nlargest
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from cacheservice.latency import QUEUE, REASONS, CallWaits
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import namespace_of
 from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, OTHERS
 from cacheservice.rpc.server import OnSlow
+from cacheservice.telemetry.latency import QUEUE, REASONS, CallWaits
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
+from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
 MINUTES: Final = 5
 """Number of minutes for which calls are kept."""

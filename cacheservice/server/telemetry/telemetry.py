@@ -10,10 +10,8 @@ from typing import Any
 from opentelemetry.sdk.metrics.export import Metric
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
-from cacheservice.certificates import Certificates
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.topics import Topics
-from cacheservice.otel import SCOPE
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.rpc.server import MaybePending, Method
 from cacheservice.server.admission import Admission
@@ -32,7 +30,9 @@ from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BeginBatch, LoopDelay, TimedBatches, timed, with_slow_log
 from cacheservice.server.telemetry.tracing import Tracing
-from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
+from cacheservice.telemetry.otel import SCOPE
+from cacheservice.util.certificates import Certificates
+from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
 VERSION = version("cacheservice")
 """Read once, because parsing the package's metadata takes milliseconds."""

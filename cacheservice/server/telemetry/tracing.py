@@ -21,11 +21,11 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 from opentelemetry.trace import SpanKind, StatusCode
 
 from cacheservice.limits import MAX_TRACES
-from cacheservice.otel import SCOPE, traceparent
 from cacheservice.rpc.server import Context, MaybePending, PendingResponse
 from cacheservice.rpc.traces import HEADER, TRACES, caller_context
 from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, in_daemon_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
+from cacheservice.telemetry.otel import SCOPE, traceparent
 
 _log = logging.getLogger(__name__)
 

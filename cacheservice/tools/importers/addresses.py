@@ -10,7 +10,7 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
-from cacheservice.address import split_address
+from cacheservice.util.address import split_address
 
 URL_OPTIONS: Final = ("db", "username", "password", "client_name", "socket_timeout", "socket_connect_timeout")
 TLS_OPTIONS: Final = (

@@ -36,7 +36,7 @@ from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
 from cacheservice.tools.importers.writer import release_leases
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 MAX_PAGE_ENTRIES = 500
 MAX_PAGE_BYTES = 1024 * 1024

@@ -18,7 +18,7 @@ from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.client.values.keys import checked_key
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.names import to_text
+from cacheservice.keys import to_text
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.source import (
     MAX_BATCH_KEYS,

@@ -41,7 +41,7 @@ from cacheservice.tools.importers.source import MAX_BATCH_KEYS, SourceFailed, So
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.tools.importers.writer import TRANSIENT, EntryWriter, Postponed, ReadSource
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 MAX_PENDING: Final = 1_000_000
 """Backlog of changed keys at which the mirror stops reading the replication stream.

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
+from cacheservice.keys import escape
 from cacheservice.limits import (
     MAX_COLLECTION_BYTES,
     MAX_COLLECTION_ELEMENTS,
     MAX_MEMBER_BYTES,
     MAX_TTL_SECONDS,
 )
-from cacheservice.names import escape
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import redis
 
-from cacheservice.address import join_address
 from cacheservice.clock import Clock
 from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_COLLECTION_ELEMENTS
 from cacheservice.tools.importers.packing import (
@@ -52,6 +51,7 @@ from cacheservice.tools.importers.source import (
     split_batches,
 )
 from cacheservice.tools.importers.tally import KeyTally
+from cacheservice.util.address import join_address
 
 LARGE_BYTES: Final = 128 * 1024
 """Size above which a mirror defers a collection, so that it does not delay other keys."""

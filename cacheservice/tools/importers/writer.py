@@ -29,7 +29,7 @@ from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.tools.importers.source import SourceValue
 from cacheservice.tools.importers.tally import KeyTally, reason_of
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 
 ReadSource = Callable[[list[str]], Awaitable[Mapping[str, SourceValue]]]
 """Reads the values of some keys, named as in the cluster, from the source."""

@@ -11,9 +11,8 @@ from typing import Final, TypeVar
 
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
+from cacheservice.keys import FOLLOWER_NAMESPACE, RESERVED
 from cacheservice.limits import MAX_BATCH, MAX_INVALIDATED_TAGS
-from cacheservice.names import RESERVED
-from cacheservice.namespace import FOLLOWER_NAMESPACE
 from cacheservice.tools.postgres.mapping import Table
 from cacheservice.tools.postgres.status import REASONS, Status
 from cacheservice.tools.postgres.transactions import Names

@@ -10,8 +10,8 @@ from string import Formatter
 from typing import Any, Final, NamedTuple
 
 from cacheservice.client.spelling import KeyLayout, bounded, quote_if_ambiguous, shorten, shorten_tag
+from cacheservice.keys import to_text
 from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
-from cacheservice.names import to_text
 
 _FORMATS: Final[dict[str, Callable[[str], str]]] = {
     "": str,

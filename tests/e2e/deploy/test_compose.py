@@ -19,8 +19,8 @@ import yaml
 
 from cacheservice import SyncClient
 from cacheservice.server.config import Settings
-from cacheservice.setting_names import variable_of
 from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.util.setting_names import variable_of
 from tests.documents import ROOT, blocks_of
 from tests.e2e.deploy.rendering import image_variables
 from tests.e2e.network import NetworkOfHosts, require_privileges

@@ -12,7 +12,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 from cacheservice.server.config import Settings
-from cacheservice.setting_names import ENV_PREFIX
+from cacheservice.util.setting_names import ENV_PREFIX
 from tests.e2e.deploy.rendering import DOCKERFILE, image_variables
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from cacheservice.address import split_address
 from cacheservice.cli.serve import resolve_max_memory
 from cacheservice.server.auth.rules import Rules
 from cacheservice.server.config import MiB, Settings
 from cacheservice.server.readiness import LIVENESS, READINESS
+from cacheservice.util.address import split_address
 from tests.e2e.deploy.rendering import (
     CHART,
     K8S,

@@ -16,8 +16,8 @@ import redis
 from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
+from cacheservice.keys import escape
 from cacheservice.limits import MAX_COLLECTION_ELEMENTS
-from cacheservice.names import escape
 from cacheservice.testing import NodeProcess
 from cacheservice.tools.importers.importer import Importer
 from cacheservice.tools.importers.key_rules import KeyRules

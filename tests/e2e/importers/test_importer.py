@@ -17,7 +17,7 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.clock import ManualClock, SystemClock
 from cacheservice.errors import LoadFailed, Unavailable
-from cacheservice.names import to_text
+from cacheservice.keys import to_text
 from cacheservice.testing import NodeProcess, free_port, wait_until
 from cacheservice.tools.importers import importer as module
 from cacheservice.tools.importers.importer import BEING_LOADED, Importer

@@ -8,7 +8,6 @@ from contextlib import closing
 
 import pytest
 
-from cacheservice.address import split_address
 from cacheservice.clock import SystemClock
 from cacheservice.testing import free_port
 from cacheservice.tools.importers.key_rules import KeyRules
@@ -21,6 +20,7 @@ from cacheservice.tools.importers.memcached import (
 )
 from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed, SourceValue
 from cacheservice.tools.importers.tally import KeyTally
+from cacheservice.util.address import split_address
 from tests.e2e.importers.servers import MemcachedProcess
 
 

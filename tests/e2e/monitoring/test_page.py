@@ -17,8 +17,8 @@ import pytest
 from playwright.async_api import Page, expect
 
 from cacheservice.client import Client
-from cacheservice.latency import CallWaits
 from cacheservice.server.app import NodeServer
+from cacheservice.telemetry.latency import CallWaits
 from cacheservice.testing import NodeProcess, free_port
 from cacheservice.v1 import cache_pb2 as pb
 from tests.e2e.monitoring.conftest import WAIT_MS

@@ -26,12 +26,12 @@ import yaml
 from playwright.async_api import Page
 
 from cacheservice import SyncClient, Tls
-from cacheservice.certificates import Certificates
 from cacheservice.errors import PermissionDenied, Unavailable
 from cacheservice.testing import NodeProcess, free_port, wait_until
 from cacheservice.testing.follower import FollowerProcess
 from cacheservice.testing.postgres import Postgres
 from cacheservice.testing.processes import DEADLINE_SECONDS
+from cacheservice.util.certificates import Certificates
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import NAME, Authority, flags_of

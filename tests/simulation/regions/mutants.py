@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from cacheservice.node.invalidation import coordination
 from cacheservice.node.region_rows import Row
 from cacheservice.node.regions import regions
 from cacheservice.node.regions.arrival import Arrival
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import Batch
-from cacheservice.node.regions.custody import Custody
 from cacheservice.node.regions.outbox.backups import Backups
 from cacheservice.node.regions.outbox.outbox import UNNEEDED, Outbox
 from cacheservice.node.regions.outbox.recorder import Recorder
+from cacheservice.node.regions.outbox_replication import Custody
 from cacheservice.node.regions.warming import Warming
-from cacheservice.node.replication import invalidations
 
 
 class Mutant(NamedTuple):
@@ -47,5 +47,5 @@ MUTANTS = {
     "halves-send-no-values": Mutant(Authority, "may_send_values", True, "halves"),
     "leases-are-outwaited": Mutant(Authority, "term_began", None, "paused"),
     "warming": Mutant(Warming, "begin", None, "warming"),
-    "local-keys-are-spared": Mutant(invalidations, "spares", False, "regional"),
+    "local-keys-are-spared": Mutant(coordination, "spares", False, "regional"),
 }

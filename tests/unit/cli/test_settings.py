@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from cacheservice.cli.main import app
 from cacheservice.cli.settings import InvalidSettings, load_settings
 from cacheservice.server.config import SIZES, Settings
-from cacheservice.units import format_duration, parse_duration
+from cacheservice.util.units import format_duration, parse_duration
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from opentelemetry.trace import SpanKind
 from opentelemetry.util._once import Once
 
 from cacheservice.client import Client
-from cacheservice.otel import sdk
+from cacheservice.telemetry.otel import sdk
 from cacheservice.testing import LocalCluster
 
 DEADLINE_SECONDS = 20

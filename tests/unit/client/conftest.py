@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from cacheservice.certificates import Tls
 from cacheservice.client import Client
+from cacheservice.util.certificates import Tls
 from tests.certificates import Authority, settings_of
 from tests.steady_time import SteadyTime
 from tests.unit.server.serving import address_of, started

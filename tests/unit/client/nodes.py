@@ -17,7 +17,7 @@ from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import add_CacheServiceServicer_to_server
 from cacheservice.v1.cluster_pb2_grpc import add_ClusterServiceServicer_to_server
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 from tests.unit.client.scripted import Answer, Script, ScriptedNode, Teller
 from tests.waiting import until
 

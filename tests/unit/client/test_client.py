@@ -30,7 +30,7 @@ from cacheservice.server.config import Settings
 from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer, add_CacheServiceServicer_to_server
-from cacheservice.wire import STATUS_DETAILS_KEY, to_status
+from cacheservice.wire.status import STATUS_DETAILS_KEY, to_status
 from tests.unit.client.conftest import DIRECT, PROXY, Connect, Start, Way, in_ways
 from tests.waiting import until
 

@@ -13,8 +13,6 @@ from typing import Any
 import pytest
 
 from cacheservice import Client, NearCache, SyncClient
-from cacheservice.certificates import Tls
-from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.operations import Delete
 from cacheservice.node.shard import reading, writing
@@ -22,7 +20,9 @@ from cacheservice.node.shard.compression import MAX_NAMESPACES, train_inline
 from cacheservice.server.app import NodeServer
 from cacheservice.store import Dictionary, is_compressed, number_in
 from cacheservice.testing.relay import Relay
+from cacheservice.util.certificates import Tls
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from tests.certificates import NAME, Authority, settings_of
 from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Connect

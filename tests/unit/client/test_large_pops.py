@@ -16,7 +16,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 from tests.unit.server.serving import address_of, channel_to, started, two_settled
 
 ELEMENT_BYTES = 400_000

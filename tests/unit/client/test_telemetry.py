@@ -14,7 +14,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from cacheservice.client import Client, JsonCodec, NearCache
 from cacheservice.errors import InvalidArgument, NotACounter, Unavailable
-from cacheservice.otel import DURATION_BOUNDARIES, Tally, error_type, server
+from cacheservice.telemetry.otel import DURATION_BOUNDARIES, Tally, error_type, server
 from cacheservice.testing import LocalCluster
 from tests.unit.client.application import (
     DEADLINE_SECONDS,

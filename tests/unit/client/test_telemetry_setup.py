@@ -10,7 +10,7 @@ import pytest
 from opentelemetry import trace
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.otel import sdk
+from cacheservice.telemetry.otel import sdk
 from tests.unit.client.application import (
     DEADLINE_SECONDS,
     Application,

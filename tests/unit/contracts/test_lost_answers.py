@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from cacheservice.address import split_address
 from cacheservice.client import Client
+from cacheservice.util.address import split_address
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
 from tests.unit.server.serving import address_of, settled, started

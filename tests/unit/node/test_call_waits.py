@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.latency import EVENT_LOOP, LOAD, OWNERS, QUEUE, REASONS, REPLICAS, CallWaits
+from cacheservice.telemetry.latency import EVENT_LOOP, LOAD, OWNERS, QUEUE, REASONS, REPLICAS, CallWaits
 
 
 class Watch:

@@ -6,8 +6,8 @@ import pytest
 
 from cacheservice.node.cluster.configuration import Configuration, Flush, Progress, Status
 from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, next_flushes
-from cacheservice.node.replication import flusher
-from cacheservice.node.replication.flusher import SLOT_MS, Schedule
+from cacheservice.node.invalidation import flusher
+from cacheservice.node.invalidation.flusher import SLOT_MS, Schedule
 from cacheservice.node.shard.tombstones import FenceKind
 
 HOUR_MS = 3_600_000

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from cacheservice import files
 from cacheservice.errors import ResourceExhausted
 from cacheservice.persistence.files import UnusableFiles
+from cacheservice.util import files
 from tests.unit.persistence.lives import KEYS, contents, fill, life
 
 ERRORS = [

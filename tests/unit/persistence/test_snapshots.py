@@ -25,7 +25,7 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1.admin_pb2 import HotKeysRequest, SnapshotRequest, SnapshotResponse
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 from tests.resource_limits import limited
 from tests.unit.server.serving import address_of, started
 from tests.waiting import until

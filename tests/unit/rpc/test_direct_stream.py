@@ -20,7 +20,7 @@ from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.server import Server
 from cacheservice.rpc.server import PendingResponse
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 from tests.loop_time import let_pass
 from tests.unit.rpc.handlers import pipelined
 from tests.waiting import until

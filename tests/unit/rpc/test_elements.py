@@ -13,7 +13,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_TAGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire_format import (
+from cacheservice.wire.format import (
     CHECKED_BYTES,
     MAX_MESSAGE_FIELDS,
     FieldCounter,

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import MAX_FIELDS, parse_large
+from cacheservice.wire.format import MAX_FIELDS, parse_large
 
 MIN_PROGRESS_BYTES = 20
 

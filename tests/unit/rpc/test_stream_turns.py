@@ -9,7 +9,7 @@ from cacheservice.rpc.builtin.pipelines import REQUESTS_PER_TURN, PipelinedCall
 from cacheservice.rpc.http2.memory_budget import ConnectionBudget, MemoryBudget
 from cacheservice.rpc.timing import TIMER_SECONDS, QueueDelayEstimator
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire_format import FIELDS_PER_STEP
+from cacheservice.wire.format import FIELDS_PER_STEP
 from tests.unit.rpc.handlers import pipelined
 from tests.unit.rpc.victim import Victim
 

@@ -7,9 +7,9 @@ from typing import Any, get_args
 import pytest
 from pydantic import ValidationError
 
-from cacheservice.address import join_address, split_address
 from cacheservice.server.config import MiB, Settings
 from cacheservice.store import POLICIES
+from cacheservice.util.address import join_address, split_address
 from tests.write_settings import BEGIN, END, PAGE, as_markdown
 
 

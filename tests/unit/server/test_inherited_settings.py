@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cacheservice.namespace import FOLLOWER_NAMESPACE
+from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.server.config import InheritedSettings, Settings
 from cacheservice.server.from_settings import namespaces_of

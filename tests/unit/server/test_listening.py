@@ -16,11 +16,11 @@ import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from cacheservice.address import is_wildcard, split_address
 from cacheservice.client import Client
 from cacheservice.errors import Overloaded
 from cacheservice.server.app import START_SECONDS, NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.util.address import is_wildcard, split_address
 from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import Authority, settings_of

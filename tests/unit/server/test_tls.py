@@ -14,7 +14,6 @@ import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.client import Client
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.app import NodeServer
@@ -22,6 +21,7 @@ from cacheservice.server.config import Settings
 from cacheservice.server.readiness import READINESS
 from cacheservice.testing import free_port
 from cacheservice.testing.local import TEST_SETTINGS
+from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1.cache_pb2 import GetRequest
 from tests.certificates import NAME, Authority, settings_of
 from tests.grpcio import open_channel

@@ -12,9 +12,9 @@ from subprocess import PIPE, Popen
 import pytest
 
 from cacheservice import Client, SyncClient
-from cacheservice.address import split_address
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import LocalCluster, ProcessCluster, free_port, wait_until
+from cacheservice.util.address import split_address
 
 pytestmark = pytest.mark.usefixtures("ignore_stalls")
 ENTRIES = {f"key:{number}": b"value" for number in range(50)}

@@ -13,7 +13,7 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 from cacheservice.clock import Clock
-from cacheservice.names import DATABASE_0_TAG, is_in_database_0
+from cacheservice.keys import DATABASE_0_TAG, is_in_database_0
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.operations import Change
 from cacheservice.node.region_messages import TIMEOUT_MS, PeerStatus, RegionsConfig

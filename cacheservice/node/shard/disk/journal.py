@@ -12,11 +12,11 @@ from typing import Any, Final
 from zlib import crc32
 
 from cacheservice.errors import NotOnDisk
-from cacheservice.latency import CALL_WAITS, DISK
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.tombstones import Fence, FenceKind, covered_policies, plain_kind
 from cacheservice.store import tags_of
+from cacheservice.telemetry.latency import CALL_WAITS, DISK
 
 MAX_PENDING_BYTES: Final = 32 << 20
 """Size of the pending records above which every journaled write waits for the disk."""

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from random import Random
 from typing import Final
 
-from cacheservice.namespace import namespace_of
+from cacheservice.keys import namespace_of
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from google.rpc.code_pb2 import DEADLINE_EXCEEDED, UNAVAILABLE
 
-from cacheservice.address import split_address
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.abandoned import AbandonedCall
 from cacheservice.client.commands import MAX_ON_STREAM
@@ -23,10 +22,11 @@ from cacheservice.rpc.deadlines import CLOCK_ID, clock_ms
 from cacheservice.rpc.http2.headers import CallStatus
 from cacheservice.testing import LocalCluster
 from cacheservice.testing.relay import Relay
+from cacheservice.util.address import split_address
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1.topics_pb2 import PublishRequest
-from cacheservice.wire import EXCHANGE, from_status
+from cacheservice.wire.status import EXCHANGE, from_status
 from tests.unit.client.nodes import (
     Connect,
     Play,

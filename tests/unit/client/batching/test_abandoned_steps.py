@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from cacheservice.address import split_address
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.sync.background import ThreadCall
 from cacheservice.testing.relay import Relay
+from cacheservice.util.address import split_address
 from tests.unit.client.batching.test_abandoned import cancel_in_flight
 from tests.unit.client.nodes import Connect, address_of, connect_fixture  # noqa: F401
 from tests.unit.server.serving import started

@@ -29,7 +29,7 @@ from cacheservice.client.batching.callers import Future, MultiKeyCaller, SingleK
 from cacheservice.errors import InvalidArgument, NoOwnerReachable
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
 
 

@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from cacheservice.address import split_address
 from cacheservice.client import Client
 from cacheservice.client.commands import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 from cacheservice.testing.relay import Relay
+from cacheservice.util.address import split_address
 from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Connect
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from cacheservice.address import split_address
 from cacheservice.client import Client
 from cacheservice.client.aio import reconnect
 from cacheservice.client.cluster.nodes import Nodes
@@ -26,6 +25,7 @@ from cacheservice.rpc.http2 import protocol
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing.relay import Relay
+from cacheservice.util.address import split_address
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cluster_pb2 import (
     MEMBER_STATE_ALIVE,
@@ -33,7 +33,7 @@ from cacheservice.v1.cluster_pb2 import (
     MEMBER_STATE_LEAVING,
     MemberState,
 )
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 from tests.unit.client.nodes import (
     Connect,
     Play,

@@ -19,7 +19,7 @@ from cacheservice.errors import (
     Unavailable,
 )
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 from tests.unit.client.nodes import (
     Connect,
     Play,

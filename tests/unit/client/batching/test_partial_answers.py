@@ -24,7 +24,7 @@ from cacheservice.errors import (
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import add_CacheServiceServicer_to_server
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Start
 from tests.unit.client.origin import Origin

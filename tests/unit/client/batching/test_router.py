@@ -20,7 +20,7 @@ from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 from tests.steady_time import SteadyTime
 from tests.unit.client.nodes import (
     Connect,

@@ -15,8 +15,8 @@ import pytest
 from pydantic import TypeAdapter
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.error_copies import copy_error, detached
 from cacheservice.errors import Unavailable
+from cacheservice.util.error_copies import copy_error, detached
 from tests.unit.client.origin import all_wait
 from tests.waiting import until
 

@@ -28,7 +28,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 from tests.grpcio import from_rpc_error
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import address_of, started

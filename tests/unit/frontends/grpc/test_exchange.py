@@ -23,7 +23,7 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.wire import EXCHANGE, from_status
+from cacheservice.wire.status import EXCHANGE, from_status
 from tests.grpcio import from_rpc_error
 from tests.unit.frontends.grpc.scripted import cache_methods
 from tests.unit.server.conftest import StartNode

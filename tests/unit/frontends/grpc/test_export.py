@@ -10,7 +10,7 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.errors import InvalidArgument
-from cacheservice.names import to_text
+from cacheservice.keys import to_text
 from cacheservice.node.export.columns import COLUMNS
 from cacheservice.store import Entry, pack
 from cacheservice.v1.cache_pb2 import ExportRequest

@@ -20,7 +20,7 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.peers.channels import OpenStream, PeerStream
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
-from cacheservice.wire_format import FIELDS_PER_STEP, MAX_MESSAGE_FIELDS
+from cacheservice.wire.format import FIELDS_PER_STEP, MAX_MESSAGE_FIELDS
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, Heard, joining
 from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.serving import settled, started, two_settled

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cacheservice import Client
-from cacheservice.names import to_text
+from cacheservice.keys import to_text
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster
 
 

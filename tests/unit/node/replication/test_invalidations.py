@@ -8,10 +8,10 @@ import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import NoOwnerReachable, NotReady
+from cacheservice.node.invalidation import coordination
+from cacheservice.node.invalidation import sender as fence_sender
+from cacheservice.node.invalidation.coordination import InvalidationResult
 from cacheservice.node.operations import Change, Set
-from cacheservice.node.replication import fence_sender
-from cacheservice.node.replication import invalidations as invalidations_module
-from cacheservice.node.replication.invalidations import InvalidationResult
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import FENCE_BYTES, Applied, Fence, FenceKind
@@ -171,7 +171,7 @@ async def test_many_go_some_at_a_time(cluster: Cluster, monkeypatch: pytest.Monk
 
 
 async def test_a_node_that_died_recently_is_named(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(invalidations_module, "FENCE_MS", 3_000)
+    monkeypatch.setattr(coordination, "FENCE_MS", 3_000)
     for _ in range(2):
         cluster.crash("n4")
         cluster.gossip()

@@ -14,7 +14,7 @@ from cacheservice.node.operations import Delete, Increment, IncrementResult, Ope
 from cacheservice.node.replication.reconciliation import Reconciliation
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.origins import MAX_ANNOUNCED
+from cacheservice.node.shard.source_versions import MAX_ANNOUNCED
 from cacheservice.node.shard.tombstones import FENCE_MS, Applied, Fence, FenceKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import is_plain
@@ -271,7 +271,7 @@ async def test_invalidations_beyond_the_limit_wait_for_half_of_their_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invalidations = cluster.nodes["n1"].invalidations
-    monkeypatch.setattr("cacheservice.node.replication.invalidations.MAX_COORDINATED", 2)
+    monkeypatch.setattr("cacheservice.node.invalidation.coordination.MAX_COORDINATED", 2)
     monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, Applied(0)))
     calls = (invalidations.invalidate(FenceKind.TAG, f"t{each}", 1_000) for each in range(8))
     results = await asyncio.gather(*calls, return_exceptions=True)

@@ -8,13 +8,13 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.compression import MAX_NAMESPACES, TrainingJob
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Dictionary
+from cacheservice.wire.compressed import MAX_DICTIONARIES
 from tests.effort import examples
 from tests.unit.node.shard.test_compression import Fixture, record
 from tests.unit.store.books import check_books

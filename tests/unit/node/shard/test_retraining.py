@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from cacheservice.compressed import MAX_DICTIONARIES
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.compression import (
@@ -18,6 +17,7 @@ from cacheservice.node.shard.compression import (
 )
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.store import Dictionary, train
+from cacheservice.wire.compressed import MAX_DICTIONARIES
 from tests.unit.node.shard.test_adoption import after_training, dictionary_of
 from tests.unit.node.shard.test_compression import Fixture, record
 from tests.unit.store.books import check_books

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.rpc.http2.headers import RESPONSE, CallStatus, is_call, parse_timeout, status_of, trailers
 from cacheservice.rpc.http2.receiver import End
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 
 
 @given(st.integers(0, 16), st.text(max_size=50), st.binary(max_size=50))

@@ -13,11 +13,11 @@ from typing import Any
 import grpc
 import pytest
 
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.rpc.grpcio import server_credentials
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.rpc.http2.channel import Connector
 from cacheservice.rpc.http2.headers import CallStatus
+from cacheservice.util.certificates import Certificates, Tls
 from tests.certificates import NAME, Authority
 from tests.grpcio import open_channel
 from tests.unit.rpc.echo import MAX_MESSAGE_BYTES, METHOD, Echoes, Messages, opened

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from cacheservice.certificates import Certificates, Tls, names_in
 from cacheservice.rpc import acceptor
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
+from cacheservice.util.certificates import Certificates, Tls, names_in
 from tests.certificates import Authority
 from tests.unit.rpc.echo import Echoes
 from tests.unit.rpc.raw_client import (

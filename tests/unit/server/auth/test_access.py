@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 from grpc import StatusCode
 
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.client import Client
 from cacheservice.client.values.results import Lookup
 from cacheservice.errors import Overloaded, PermissionDenied, Unauthenticated
@@ -25,9 +24,10 @@ from cacheservice.rpc.channel import node_connector
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.app import NodeServer
 from cacheservice.server.auth import access
+from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2, peer_pb2
-from cacheservice.wire import EXCHANGE, PEER_EXCHANGE
+from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 from tests.certificates import NAME, Authority, settings_of
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import samples_of

@@ -11,12 +11,12 @@ from unittest.mock import Mock
 import pytest
 from grpc import StatusCode
 
-from cacheservice.certificates import names_in
 from cacheservice.node.operations import Delete
 from cacheservice.node.shard.columns import Reads
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile, Rules
 from cacheservice.server.codecs import columns
+from cacheservice.util.certificates import names_in
 from tests.certificates import Authority
 
 APPLICATION = '[applications.a]\ncertificates = ["x"]\n'

@@ -11,9 +11,9 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.rpc.server import Method
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
+from cacheservice.util.certificates import Certificates, Tls
 from tests.certificates import NAME
 from tests.grpcio import open_channel
 from tests.unit.server.auth.test_access import Start, authority, identity, rules, start

@@ -20,14 +20,14 @@ from google.protobuf.message_factory import GetMessageClass
 from google.rpc import status_pb2
 
 from cacheservice import v1
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.node import operations as ops
 from cacheservice.node.shard import writing
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs import collections as codec
+from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 from tests.certificates import NAME
 from tests.grpcio import open_channel
 from tests.unit.client.test_dictionaries import Compressing

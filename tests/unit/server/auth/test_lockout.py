@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 from grpc_health.v1 import health_pb2
 
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.client import Client
 from cacheservice.errors import Overloaded
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector, stub
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import MiB
+from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import cache_pb2
-from cacheservice.wire import from_call
+from cacheservice.wire.status import from_call
 from tests.unit.rpc.handlers import only_builtin
 from tests.unit.server.auth.test_access import RULES, Start, authority, hashed, identity, rules, start, write
 from tests.unit.server.serving import address_of, started

@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
-from cacheservice.certificates import Certificates, Tls
 from cacheservice.client import Client
 from cacheservice.errors import NodeIdMismatch
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.rpc.channel import node_connector
 from cacheservice.rpc.http2.calls import ConnectFailed
 from cacheservice.server.auth.rules import Rules
+from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire import PEER_EXCHANGE
+from cacheservice.wire.status import PEER_EXCHANGE
 from tests.certificates import NAME, Authority, settings_of
 from tests.unit.server.auth.test_access import RULES, Start, authority, identity, rules, start, write
 from tests.unit.server.serving import address_of, started

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from cacheservice import Client, TopicMessage
-from cacheservice.certificates import Tls
 from cacheservice.errors import Overloaded, PermissionDenied
 from cacheservice.node.pubsub import topics
+from cacheservice.util.certificates import Tls
 from tests.unit.server.auth.test_access import (
     RULES,
     Start,

@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice import Client
-from cacheservice.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.node.operations import Change, Get
 from cacheservice.node.shard import reading, writing
@@ -20,6 +19,7 @@ from cacheservice.server.peers.requests import RequestBatcher
 from cacheservice.store import CompressedEntry, Dictionary, Entry, pack
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
+from cacheservice.wire.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES
 from tests.unit.client.test_dictionaries import COUNT, Compressing, value
 from tests.unit.server.serving import address_of, settled, started, two_settled
 

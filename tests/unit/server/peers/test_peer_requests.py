@@ -19,7 +19,7 @@ from cacheservice.server.peers import requests as requests
 from cacheservice.server.peers.channels import PeerStream, PeerStreams
 from cacheservice.server.peers.requests import PeerRequest, StreamEnded
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 from tests.loop_time import let_pass
 
 

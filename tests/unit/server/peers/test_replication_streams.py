@@ -17,7 +17,7 @@ from cacheservice.server.codecs.replication import ReplicaDecompressor
 from cacheservice.server.peers.requests import PeerHeaders, ReplicateRequests, RequestBatcher
 from cacheservice.store import Dictionary
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire import to_status
+from cacheservice.wire.status import to_status
 from tests.unit.server.peers.test_compressed_replication import CHANGES, MiB, held_change
 from tests.unit.server.peers.test_peer_requests import Call
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import trustme
 
-from cacheservice.certificates import expiry_of
 from cacheservice.server.app import NodeServer
 from cacheservice.testing import NodeProcess, free_port, wait_until
+from cacheservice.util.certificates import expiry_of
 from tests.certificates import NAME, Authority, put, settings_of
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import samples_of

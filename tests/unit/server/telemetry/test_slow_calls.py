@@ -12,7 +12,6 @@ import grpc
 import pytest
 
 from cacheservice.client import Client
-from cacheservice.latency import LOAD, OWNERS, REPLICAS, CallWaits
 from cacheservice.ring import Ring, RingMember
 from cacheservice.rpc.server import PendingResponse
 from cacheservice.server.app import NodeServer
@@ -25,6 +24,7 @@ from cacheservice.server.telemetry.slow_calls import (
     describe_peer_request,
     first_key,
 )
+from cacheservice.telemetry.latency import LOAD, OWNERS, REPLICAS, CallWaits
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1.admin_pb2 import SlowCall, StatsRequest

@@ -20,8 +20,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from cacheservice.cli.log import TextFormatter
 from cacheservice.client import Client
 from cacheservice.limits import MAX_TRACES
-from cacheservice.otel import traceparent_of_call, untraced_context
 from cacheservice.server.telemetry import tracing
+from cacheservice.telemetry.otel import traceparent_of_call, untraced_context
 from cacheservice.v1.cache_pb2 import ExchangeRequest, GetColumns, GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.client.application import Application, application_fixture, identity  # noqa: F401

@@ -2,7 +2,7 @@
 
 An invalidation becomes a fence: a version above every write acknowledged before. Each node records it,
 removes its matching entries up to that version, and rejects older ones that were still in flight.
-See fence_sender.py for how it reaches them.
+See sender.py for how it reaches them.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.replication.fence_sender import FenceSender
-from cacheservice.node.replication.flusher import Flusher
+from cacheservice.node.invalidation.flusher import Flusher
+from cacheservice.node.invalidation.sender import FenceSender
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
@@ -69,7 +69,7 @@ class InvalidationResult:
 
 @dataclass(frozen=True, slots=True)
 class _Announcement:
-    """Fences that the nodes expect; see shard/origins.py. Times are readings of `Clock.now_ms`."""
+    """Fences that the nodes expect; see shard/source_versions.py. Times are readings of `Clock.now_ms`."""
 
     fences: list[Fence]
     processes: dict[str, int]

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from zstandard import ZstdCompressionDict, ZstdDecompressor, ZstdError
 
-from cacheservice.compressed import MAX_COMPRESSIBLE_BYTES, Decompressor, decompressed_size
 from cacheservice.store import Dictionary, Entry, is_compressed, pack, train, value_start
+from cacheservice.wire.compressed import MAX_COMPRESSIBLE_BYTES, Decompressor, decompressed_size
 from tests.unit.node.shard.test_compression import record
 
 DATA = train([record(number) for number in range(100)], None) or b""

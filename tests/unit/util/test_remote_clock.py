@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.remote_clock import MAX_DRIFT, RemoteClock
+from cacheservice.util.remote_clock import MAX_DRIFT, RemoteClock
 
 
 @given(

@@ -7,7 +7,7 @@ from google.rpc.status_pb2 import Status
 
 from cacheservice import errors
 from cacheservice.errors import CacheServiceError
-from cacheservice.wire import from_status, status_code, to_status
+from cacheservice.wire.status import from_status, status_code, to_status
 from tests.grpcio import from_rpc_error
 
 

@@ -13,9 +13,9 @@ import pytest
 import trustme
 from pydantic import ValidationError
 
-from cacheservice.certificates import Certificates, Tls, names_in, names_in_pem
 from cacheservice.server.config import Settings
-from cacheservice.wire import with_hint
+from cacheservice.util.certificates import Certificates, Tls, names_in, names_in_pem
+from cacheservice.wire.status import with_hint
 from tests.certificates import NAME, Authority, put, settings_of
 
 

@@ -1,6 +1,7 @@
-"""Converts Redis's names, which are any bytes, to keys, fields and members, which are non-empty UTF-8.
+"""The namespace of a key, and the keys that stand for Redis's names.
 
-A name stays as it is, with three exceptions:
+Redis's names are any bytes, while keys, fields and members are non-empty UTF-8. A name stays as it is, with
+three exceptions:
 
 - A byte XX that is not part of valid UTF-8 becomes the private-use character U+10FFXX (compare PEP 383).
 - A character from U+10FF00 on is escaped byte by byte in the same way, so that no two names collide.
@@ -12,6 +13,8 @@ from __future__ import annotations
 from codecs import utf_8_decode
 from typing import Final
 
+FOLLOWER_NAMESPACE: Final = "cacheservice-follow"
+"""Holds the checkpoints of `cacheservice follow`, which are true only for the cluster that has them."""
 RESERVED: Final = "\U0010ff00"
 """A character that `to_text` never returns, for keys that must not collide with any converted name."""
 DATABASE_MARK: Final = "@db"
@@ -27,6 +30,12 @@ _UNESCAPES: Final = {_BASE + byte: _SURROGATE_BASE + byte for byte in range(0x80
 _ESCAPES: Final = {surrogate: chr(escape) for escape, surrogate in _UNESCAPES.items()} | {
     code: "".join([chr(_BASE + byte) for byte in chr(code).encode()]) for code in range(_BASE, _BASE + 0x100)
 }
+
+
+def namespace_of(key: str) -> str:
+    """Returns the part of the key before its first colon; "" if it has no colon."""
+    namespace, colon, _ = key.partition(":")
+    return namespace if colon else ""
 
 
 def to_text(name: bytes) -> str:

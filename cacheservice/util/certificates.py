@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from functools import lru_cache, partial
 from typing import Any, BinaryIO, NamedTuple
 
-from cacheservice.files import Stamp, WatchedFile, stamp_of
+from cacheservice.util.files import Stamp, WatchedFile, stamp_of
 
 _log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ import gc
 
 import pytest
 
-from cacheservice.futures import shield_quietly
+from cacheservice.util.futures import shield_quietly
 
 
 async def test_a_failure_after_the_caller_has_gone_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import product
 
-from cacheservice.names import RESERVED, escape, prefix_to_text, to_bytes, to_text, unescape
+from cacheservice.keys import RESERVED, escape, prefix_to_text, to_bytes, to_text, unescape
 
 PIECES = [b"", b"\0", b"a", b"\xc3", b"\xa9", b"\xff", b"\xed\xb2\x80", RESERVED.encode(), escape(b"\xff")]
 NAMES = sorted({b"".join(pieces) for pieces in product(PIECES, repeat=3)})

@@ -16,8 +16,8 @@ from weakref import WeakKeyDictionary
 from opentelemetry import metrics, trace
 from opentelemetry.metrics import CallbackOptions, Observation
 
-from cacheservice.address import split_address
 from cacheservice.errors import CacheServiceError
+from cacheservice.util.address import split_address
 
 SCOPE = "cacheservice"
 """Name of the tracer and the meter; also the value of `db.system.name`."""

@@ -1,0 +1,1 @@
+"""Invalidations by tag and prefix, and gradual flushes, across all nodes."""

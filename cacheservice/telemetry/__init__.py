@@ -1,0 +1,1 @@
+"""Traces, metrics and latencies, for both nodes and clients."""

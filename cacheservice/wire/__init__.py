@@ -1,0 +1,1 @@
+"""Encodings that nodes and clients share."""
