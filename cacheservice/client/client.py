@@ -672,7 +672,7 @@ class Client(Commands[Value]):
         key = pop.request.key
         router = self._router()
         if key in self._pops.undoing:
-            await self._pops.settle(key, self._timeout)
+            await self._pops.wait_for_returns(key, self._timeout)
         if pop.is_undone:
             return None  # Its thread was interrupted before the request could be sent.
         with self._telemetry.span(name_of(pop.request)), self._writing((key,)):
@@ -685,7 +685,7 @@ class Client(Commands[Value]):
         if (undone := self._pops.undo(pop)) is not None and self._opened is not None:
             self._opened.add_cleanup(undone, pop.response)
         if wait:
-            await self._pops.settle(pop.request.key)
+            await self._pops.wait_for_returns(pop.request.key)
 
     async def _fill_collection(
         self,

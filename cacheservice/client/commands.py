@@ -700,7 +700,7 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span(name_of(request)):
             if not is_write and key in self._pops.undoing:
                 self._router()  # Binds the client to the running event loop.
-                await self._pops.settle(key, self._timeout)
+                await self._pops.wait_for_returns(key, self._timeout)
             if self._near is not None and not is_write and self._near.covers(key):
                 self._router()  # Binds the client to the running event loop, which has its own copies.
                 return await read_collection(self._near.copies, key, request, self._read_collection)
@@ -789,10 +789,10 @@ class Commands(ABC, Generic[Value]):
         except GeneratorExit:
             raise
         except BaseException as error:
-            is_settled = isinstance(error, CacheServiceError) and not (
+            is_definite = isinstance(error, CacheServiceError) and not (
                 call.is_retry or is_inconclusive(error)
             )
-            if call.request_id and not is_settled:
+            if call.request_id and not is_definite:
                 expires_at = min(deadline, self.nodes.time() + call.timeout)
                 write = UnansweredWrite(key, call.request_id, call.node, expires_at)
                 self._inspect(lambda router: router.abandon(write))

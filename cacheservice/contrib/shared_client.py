@@ -171,7 +171,7 @@ class SharedClient:
 
     async def fill(self, load: Load, data: bytes, options: CachingOptions) -> None:
         """Caches a loaded value, and passes it to the waiting callers."""
-        await self.client.acall(lambda cache: cache.read_through.settle([load], {load.key: data}, options))
+        await self.client.acall(lambda cache: cache.read_through.complete([load], {load.key: data}, options))
 
     async def abort(self, load: Load, error: Exception) -> bytes | None:
         """Reports a failed load to the waiting callers. Returns a stale value if one may be served."""

@@ -74,7 +74,7 @@ class Node:
         transport: Transport,
         view: ClusterView,
         on_peer_failed: Callable[[str], None] = lambda _: None,
-        on_settled: Callable[[], object] = lambda: None,
+        on_balanced: Callable[[], object] = lambda: None,
         process: int = 1,
         storage: VoteStorage | None = None,
         region_transport: RegionTransport | None = None,
@@ -90,7 +90,7 @@ class Node:
         self.config = config
         self.on_view: Callable[[ClusterView], None] | None = None
         """Called with each new view."""
-        self._on_settled = on_settled
+        self._on_balanced = on_balanced
         self.on_term: Callable[[], object] = lambda: None
         self._term_began = asyncio.Event()
         self._drained = asyncio.Event()
@@ -222,7 +222,7 @@ class Node:
         return Response()
 
     @property
-    def is_settled(self) -> bool:
+    def is_balanced(self) -> bool:
         """Whether this node is a member, and all members have received everything that they own."""
         current = self.ownership.configuration
         return self.ownership.joined > 0 and not (current.is_moving or current.is_lagging)
@@ -230,12 +230,12 @@ class Node:
     @property
     def is_purging(self) -> bool:
         """Whether this node is still dropping the entries that the last handoff gave to other nodes."""
-        return self.handoff.has_unowned and self.is_settled and not self._is_handoff_paused()
+        return self.handoff.has_unowned and self.is_balanced and not self._is_handoff_paused()
 
     def awaited(self) -> list[str]:
         """Returns the nodes to name as awaited while the cluster is not settled; empty once it is."""
-        others = {*self.ownership.configuration.seats, *self.peers.view.active} - {self.node_id}
-        return [] if self.is_settled else sorted(others) or [self.node_id]
+        others = {*self.ownership.configuration.records, *self.peers.view.active} - {self.node_id}
+        return [] if self.is_balanced else sorted(others) or [self.node_id]
 
     @property
     def is_drained(self) -> bool:
@@ -299,7 +299,7 @@ class Node:
         has_backlog = (
             replicator.hints
             or self.reconciliation.is_pending
-            or (self.regions is not None and self.regions.custody.has_backlog)
+            or (self.regions is not None and self.regions.outbox_replication.has_backlog)
             or not ownership.configuration.members.isdisjoint(self.invalidations.sender.lacking())
             or self.flusher.is_behind
             or (replicator.writes_in_flight and not ownership.is_serving())
@@ -371,11 +371,11 @@ class Node:
             self.ownership.stale_below = 0
         self._update_drained()
         self.agreement.reconsider()
-        if self.is_settled:
-            self._on_settled()
+        if self.is_balanced:
+            self._on_balanced()
 
     def _update_drained(self) -> None:
-        if self.ring.members and self.node_id in self.ownership.configuration.seats:
+        if self.ring.members and self.node_id in self.ownership.configuration.records:
             self._drained.clear()
         else:
             self._drained.set()

@@ -77,7 +77,7 @@ class UnusableFiles(OSError):
     """The node cannot start because its data folder or a file in it is unusable. The message has the fix."""
 
 
-class _Origin(NamedTuple):
+class _Identity(NamedTuple):
     """The node that wrote a snapshot or journal, and when."""
 
     node_id: str
@@ -92,7 +92,7 @@ class Inventory:
     A file may be deleted only while it matches a receipt. The node creates the receipt just before the file,
     and destroys it if it cannot use the whole file (`keep`). Copies, renamed files and other nodes' files
     match no receipt. Receipts are empty, so that they are created atomically and need no free blocks. Their
-    name is `receipt-NUMBER-FINGERPRINT-LAYOUT`, with hashes of the file's name and origin, and of the
+    name is `receipt-NUMBER-FINGERPRINT-LAYOUT`, with hashes of the file's name and identity, and of the
     writer's `PersistenceConfig.memory_layout`.
     """
 
@@ -176,7 +176,7 @@ class Inventory:
                 with suppress(OSError):
                     if _is_missing(journal):
                         self._forget(journal)
-        prefix = _receipt_prefix(path, _Origin(self._node_id, taken, modified))
+        prefix = _receipt_prefix(path, _Identity(self._node_id, taken, modified))
         receipt = self._path / f"{prefix}-{self._layout}"
         create_private(receipt).close()
         try:
@@ -229,7 +229,7 @@ class Inventory:
 
     def _scan(self, paths: list[Path]) -> None:
         receipts = {path for path in paths if _RECEIPT.fullmatch(path.name) and _is_empty(path)}
-        origins: dict[Path, _Origin] = {}
+        identities: dict[Path, _Identity] = {}
         unusable: dict[Path, str] = {}
         for path in paths:
             if path in receipts or path.name in (LOCK, INTENTS, *MANIFEST_FILES, _LOST_AND_FOUND):
@@ -238,14 +238,14 @@ class Inventory:
                 self._leftovers.append(path)
             elif _NUMBERED.fullmatch(path.name) and path.suffix in (SNAPSHOT, JOURNAL):
                 try:
-                    origins[path] = self._origin_of(path)
+                    identities[path] = self._identity_of(path)
                 except EmptyJournal as error:
                     self.passed_over[path] = str(error)
                 except (InvalidFile, OSError) as error:
                     unusable[path] = reason_of(error)
             elif not (_NUMBERED.fullmatch(path.name) and path.suffix in (GAP, FAILED) and _is_empty(path)):
                 self.passed_over[path] = f"a node reads only NUMBER{SNAPSHOT} and NUMBER{JOURNAL}"
-        self._classify(origins, receipts, unusable)
+        self._classify(identities, receipts, unusable)
         self._leftovers += receipts.difference(self._receipts.values())
         since = max(map(number_of, self.restorable(SNAPSHOT)), default=0)
         needed = {path: reason for path, reason in unusable.items() if number_of(path) >= since}
@@ -253,28 +253,30 @@ class Inventory:
             raise startup_error(needed)
         self.passed_over |= unusable
 
-    def _classify(self, origins: dict[Path, _Origin], receipts: set[Path], unusable: dict[Path, str]) -> None:
+    def _classify(
+        self, identities: dict[Path, _Identity], receipts: set[Path], unusable: dict[Path, str]
+    ) -> None:
         """Matches readable files with receipts, and adds other nodes' files to `unusable`.
 
         Another node's file is restorable if it precedes all of this node's files: the folder was renamed.
         """
         by_prefix = {receipt.name.rpartition("-")[0]: receipt for receipt in receipts}
-        own = [number_of(path) for path, origin in origins.items() if origin.node_id == self._node_id]
-        for path, origin in origins.items():
-            if origin.node_id != self._node_id:
-                reason = f"it belongs to node {origin.node_id!r}"
+        own = [number_of(path) for path, identity in identities.items() if identity.node_id == self._node_id]
+        for path, identity in identities.items():
+            if identity.node_id != self._node_id:
+                reason = f"it belongs to node {identity.node_id!r}"
                 if own and number_of(path) >= min(own):
                     unusable[path] = reason
                     continue
                 self.passed_over[path] = reason
-            elif receipt := by_prefix.get(_receipt_prefix(path, origin)):
+            elif receipt := by_prefix.get(_receipt_prefix(path, identity)):
                 self._receipts[path] = receipt
             else:
                 self.passed_over[path] = _NO_RECEIPT
             self._restorable.add(path)
 
-    def _origin_of(self, path: Path, *, verifies: bool = False) -> _Origin:
-        """Reads a file's origin. Raises InvalidFile, also for another cluster's file, and OSError."""
+    def _identity_of(self, path: Path, *, verifies: bool = False) -> _Identity:
+        """Reads a file's identity. Raises InvalidFile, also for another cluster's file, and OSError."""
         if not stat.S_ISREG(path.stat().st_mode):
             raise InvalidFile("it is not a regular file")
         metadata: JournalHeader | Footer
@@ -292,12 +294,12 @@ class Inventory:
             raise InvalidFile(
                 f"it belongs to cluster {metadata.cluster_id!r}, but cluster_id is {self._cluster_id!r}"
             )
-        return _Origin(metadata.node_id, metadata.taken, modified)
+        return _Identity(metadata.node_id, metadata.taken, modified)
 
     def _may_remove(self, path: Path) -> bool:
         """Checks a file against its receipt again: it may have been replaced or damaged since startup."""
         try:
-            prefix = _receipt_prefix(path, self._origin_of(path, verifies=path not in self._verified))
+            prefix = _receipt_prefix(path, self._identity_of(path, verifies=path not in self._verified))
             receipt = self._receipts.get(path)
             if receipt is None or not receipt.name.startswith(prefix):
                 raise InvalidFile(_NO_RECEIPT)
@@ -324,11 +326,11 @@ class Inventory:
                 _log.error("cannot delete %s, the receipt for %s: %s", receipt, path.name, error.strerror)
 
 
-def _receipt_prefix(path: Path, origin: _Origin) -> str:
+def _receipt_prefix(path: Path, identity: _Identity) -> str:
     """Returns the name of a file's receipt, without the layout. Raises OSError."""
-    taken = origin.taken
-    identity = (path.name, path.is_symlink(), origin.node_id, taken.wall_ms, taken.now_ms, origin.modified)
-    return f"receipt-{path.stem}-{xxh3_64_hexdigest(json.dumps(identity).encode())}"
+    taken = identity.taken
+    fields = (path.name, path.is_symlink(), identity.node_id, taken.wall_ms, taken.now_ms, identity.modified)
+    return f"receipt-{path.stem}-{xxh3_64_hexdigest(json.dumps(fields).encode())}"
 
 
 def _round_mtime(path: Path) -> int:

@@ -160,7 +160,7 @@ class JournalFlusher:
         elif not (
             records.size or records.needs_time or is_due or self._lateness or self._has_clock_stepped()
         ):
-            records.settle(self._journal.failure)
+            records.complete(self._journal.failure)
         else:
             committing = self._committing = asyncio.create_task(self._commit(records))
             done = await self._watch(committing, records.size)
@@ -204,7 +204,7 @@ class JournalFlusher:
             await self._mark_failed()
             self._drop(records)
             return
-        records.settle(self._journal.failure)
+        records.complete(self._journal.failure)
         if self._retry_at:
             await self._mark_failed()
             self._retry_at = 0.0
@@ -285,4 +285,4 @@ class JournalFlusher:
         self._stats.lost += len(records.entries) + len(records.removals) + len(records.fences)
         if records.size:
             self._intent_log.mark_gap()
-        records.settle(self._journal.failure)
+        records.complete(self._journal.failure)

@@ -53,7 +53,7 @@ from cacheservice.persistence.blocks import (
     restored_changes,
     without_expired,
 )
-from cacheservice.store import origin_of, tags_of
+from cacheservice.store import source_version_of, tags_of
 
 _log = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ class Recovery:
         loaded = {node_id for node_id, status in statuses.items() if status.restored}
         loading = [each.node_id for each in starting if each.snapshot and each.node_id not in loaded]
         present = {self._node.node_id, *(each.node_id for each in starting)}
-        absent = sorted(latest.seats.keys() - present)
+        absent = sorted(latest.records.keys() - present)
         missing = missing_nodes(latest, present)
         if missing:
             self._awaits_all_until = self._clock.now_ms() + STRAGGLER_WAIT_MS
@@ -152,9 +152,9 @@ class Recovery:
     def _is_expected(self, latest: Configuration) -> bool:
         """Whether a serving cluster has use for this node's snapshot."""
         founded = latest.volatile.forks[0]
-        seat = latest.seats.get(self._node.node_id)
+        record = latest.records.get(self._node.node_id)
         if self._saved.term and self._saved.volatile.forks[0] == founded:
-            return (seat is not None and not seat.process) or latest.wants_copies_of(self._saved)
+            return (record is not None and not record.process) or latest.wants_copies_of(self._saved)
         # Files from before the cluster was founded are merged for as long as it remembers all deletions.
         written = max(each.snapshot for each in self._members() if each.node_id == self._node.node_id)
         return max(written, self._clock.wall_ms() - TOMBSTONE_MS) <= founded >> LOGICAL_BITS
@@ -162,9 +162,11 @@ class Recovery:
 
 def missing_nodes(last: Configuration, present: Collection[str]) -> list[str]:
     """Returns the absent nodes of a configuration, unless a majority and a copy of each key are present."""
-    seats = {node_id: seat._replace(joined=node_id in present) for node_id, seat in last.seats.items()}
-    absent = [node_id for node_id in seats if node_id not in present]
-    is_enough = not absent or (2 * len(absent) < len(seats) and not last.volatile.awaited(seats))
+    records = {
+        node_id: record._replace(joined=node_id in present) for node_id, record in last.records.items()
+    }
+    absent = [node_id for node_id in records if node_id not in present]
+    is_enough = not absent or (2 * len(absent) < len(records) and not last.volatile.awaited(records))
     return [] if is_enough else absent
 
 
@@ -397,8 +399,8 @@ class BackgroundRestore:
         changes = [
             change
             for change in changes
-            if (origin := _origin_in(change)) > fences.forgotten
-            or origin > fences.forgotten_for(change.key, _tags_in(change))
+            if (source := _source_version_in(change)) > fences.forgotten
+            or source > fences.forgotten_for(change.key, _tags_in(change))
         ]
         if shard.leases.may_exist:
             # Restoring the entry would end the lease, and the freshly loaded value would be rejected.
@@ -409,9 +411,9 @@ class BackgroundRestore:
         return changes
 
 
-def _origin_in(change: Change) -> int:
+def _source_version_in(change: Change) -> int:
     packed = change.packed
-    return change.version if packed is None else origin_of(packed)
+    return change.version if packed is None else source_version_of(packed)
 
 
 def _tags_in(change: Change) -> tuple[str, ...]:

@@ -283,7 +283,7 @@ class Snapshots:
         self._voting.shutdown(wait=bool(idle))
         self._voting = ThreadPoolExecutor(1, "votes")  # It starts a thread only if a vote comes late.
 
-    def settled(self, handoff: int = 0) -> None:
+    def balanced(self, handoff: int = 0) -> None:
         """Records that the node has received all entries that it owns, in that `Configuration.handoff`."""
         self._is_complete |= self._is_member
         if handoff != self._handoff:
@@ -330,7 +330,7 @@ class Snapshots:
             # A handoff waits for a failing journal, which may in turn need a snapshot to free space.
             is_urgent = self._is_member and self.stats.journal.is_failing
             self._is_complete |= is_urgent
-            is_due = self._is_complete and (node.is_settled or is_urgent) and not self.restorer.is_reading
+            is_due = self._is_complete and (node.is_balanced or is_urgent) and not self.restorer.is_reading
             pause = self._seconds if is_due else UNSETTLED_PAUSE_SECONDS
             if is_due:
                 await self._write_or_log(node)

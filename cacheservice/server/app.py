@@ -214,7 +214,7 @@ class NodeServer:
             self._transport,
             self._views.view_of(core.members),
             self._gossip.peer_failed,
-            self._settled,
+            self._balanced,
             process=random.SystemRandom().randrange(1, 1 << 61),
             storage=self._snapshots.vote_storage(vote_to_bytes, vote_from_bytes),
             region_transport=self._links,
@@ -531,7 +531,7 @@ class NodeServer:
         # No handoff goes on while one of them has not restarted, and meanwhile no pod would be ready.
         ownership = self._node.ownership
         is_short = ownership.joined and not all(
-            each.process for each in ownership.configuration.seats.values()
+            each.process for each in ownership.configuration.records.values()
         )
         awaited = [] if is_short or self._snapshots.restorer.is_serving_early else self._node.awaited()
         return f"{', '.join(awaited)} may have entries for this node" if awaited else ""
@@ -543,11 +543,11 @@ class NodeServer:
         self._node.agreement.retire()
         self.name_taken.set_result(address)
 
-    def _settled(self) -> None:
+    def _balanced(self) -> None:
         """Announces that this node has received all its entries, once the current change is processed."""
         self._readiness.changed()
-        self._snapshots.settled(self._node.ownership.configuration.handoff)
-        asyncio.get_running_loop().call_soon(self._gossip.settled)
+        self._snapshots.balanced(self._node.ownership.configuration.handoff)
+        asyncio.get_running_loop().call_soon(self._gossip.balanced)
 
     def _members_changed(self) -> None:
         """Passes the members on to routing. Keys move when nodes join, leave or die, but not on suspicion."""

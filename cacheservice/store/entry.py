@@ -37,9 +37,9 @@ _IS_ABSENT: Final = 2
 _IS_COLLECTION: Final = 4
 _IS_COMPRESSED: Final = 8
 _IS_PROVISIONAL: Final = 16
-_HAS_ORIGIN: Final = 32
-_ORIGIN_BYTES: Final = 8
-"""An origin precedes the tags, and counts towards their size."""
+_HAS_SOURCE_VERSION: Final = 32
+_SOURCE_VERSION_BYTES: Final = 8
+"""A source version precedes the tags, and counts towards their size."""
 _FLAG_BYTES: Final = [bytes((flags,)) for flags in range(64)]
 _VERSION_START: Final = 8
 _STALE_IF_ERROR_START: Final = _HEADER_SIZE + 8
@@ -75,7 +75,7 @@ class Entry(Record):
         absent: bool = False,
         collection: bool = False,
         provisional: bool = False,
-        origin: int = 0,
+        source_version: int = 0,
     ) -> None:
         self.value = value
         self.version = version
@@ -97,7 +97,7 @@ class Entry(Record):
         """Whether the value is a collection, encoded as node/collections describes."""
         self.provisional = provisional
         """Whether the value may come from a lagging origin, so that nothing may extend its life."""
-        self.origin = origin
+        self.source_version = source_version
         """A lower version that invalidations compare instead, or 0; see shard/source_versions.py."""
 
     @property
@@ -111,7 +111,7 @@ class Entry(Record):
             or self.absent
             or self.collection
             or self.provisional
-            or self.origin
+            or self.source_version
         )
 
     @property
@@ -151,9 +151,9 @@ def pack(entry: Entry) -> Packed:
     tag_bytes = "\0".join(entry.tags).encode() if entry.tags else b""
     flags = _HAS_OPTIONS | _IS_ABSENT * entry.absent | _IS_COLLECTION * entry.collection
     flags |= _IS_PROVISIONAL * entry.provisional
-    if entry.origin:
-        flags |= _HAS_ORIGIN
-        tag_bytes = entry.origin.to_bytes(_ORIGIN_BYTES) + tag_bytes
+    if entry.source_version:
+        flags |= _HAS_SOURCE_VERSION
+        tag_bytes = entry.source_version.to_bytes(_SOURCE_VERSION_BYTES) + tag_bytes
     header = _header(expires + entry.kept_ms if expires else 0, entry.version, entry.created, flags)
     write_i64_be(header, _signed(entry.stale_ms))
     write_i64_be(header, _signed(entry.stale_if_error_ms))
@@ -216,7 +216,7 @@ def unpack(packed: Packed) -> Entry:
         flags & _IS_ABSENT > 0,
         flags & _IS_COLLECTION > 0,
         flags & _IS_PROVISIONAL > 0,
-        origin_of(packed) if flags & _HAS_ORIGIN else 0,
+        source_version_of(packed) if flags & _HAS_SOURCE_VERSION else 0,
     )
 
 
@@ -225,9 +225,9 @@ def version_of(packed: bytes) -> int:
     return _uint64_at(packed, _VERSION_START)
 
 
-def origin_of(packed: bytes) -> int:
-    """Returns the version that invalidations compare: `Entry.origin`, or else the entry's own."""
-    return _uint64_at(packed, _OPTIONS_END if packed[FLAGS] & _HAS_ORIGIN else _VERSION_START)
+def source_version_of(packed: bytes) -> int:
+    """Returns the version that invalidations compare: `Entry.source_version`, or else the entry's own."""
+    return _uint64_at(packed, _OPTIONS_END if packed[FLAGS] & _HAS_SOURCE_VERSION else _VERSION_START)
 
 
 def created_at(packed: bytes) -> int:
@@ -368,7 +368,7 @@ def dead_before(time: int) -> bytes:
 
 def tags_of(packed: bytes) -> tuple[str, ...]:
     end = value_start(packed)
-    start = _OPTIONS_END + (_ORIGIN_BYTES if packed[FLAGS] & _HAS_ORIGIN else 0)
+    start = _OPTIONS_END + (_SOURCE_VERSION_BYTES if packed[FLAGS] & _HAS_SOURCE_VERSION else 0)
     return tuple(packed[start:end].decode().split("\0")) if end > start else ()
 
 

@@ -28,7 +28,7 @@ from cacheservice.store.bounds import (
     TAG_LOOKUPS_PER_STEP,
 )
 from cacheservice.store.curve import HitRatioCurve
-from cacheservice.store.entry import cost_in_bytes, dead_before, origin_of, version_of
+from cacheservice.store.entry import cost_in_bytes, dead_before, source_version_of, version_of
 from cacheservice.store.lfu import LFU
 from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
 from cacheservice.store.s3fifo import S3FIFO, Adaptive
@@ -365,7 +365,7 @@ class Store:
     def invalidate_tag(
         self, tags: list[str], version: int, is_spared: Callable[[str], bool] | None = None
     ) -> Iterator[list[RemovedEntry]]:
-        """Removes the entries with any of `tags` whose origin is at most `version`, and yields them.
+        """Removes the entries with any of `tags` whose source version is at most `version`, and yields them.
 
         A step makes about TAG_LOOKUPS_PER_STEP look-ups, and removes up to REMOVALS_PER_STEP entries. It may
         span many segments, because on a busy node each step waits for a turn of the event loop.
@@ -385,7 +385,7 @@ class Store:
     def invalidate_prefix(
         self, prefix: str, version: int, is_spared: Callable[[str], bool] | None = None
     ) -> Iterator[list[RemovedEntry]]:
-        """Removes the entries whose key begins with `prefix` and whose origin is at most `version`, and
+        """Removes the entries with that `prefix` whose source version is at most `version`, and
         yields them.
 
         A step looks at every key of one segment, and removes up to REMOVALS_PER_STEP entries.
@@ -495,7 +495,7 @@ class Store:
             for key in keys[start : start + REMOVALS_PER_STEP]:
                 # The segment may have been split since the previous step.
                 packed = self._segments[hash(key) >> self._shift].peek(key, hash(key))
-                if packed is not None and origin_of(packed) <= version and self.drop(key):
+                if packed is not None and source_version_of(packed) <= version and self.drop(key):
                     removed.append((key, version_of(packed)))
             self.stats.invalidated += len(removed)
             yield removed

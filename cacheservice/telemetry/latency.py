@@ -48,13 +48,13 @@ class CallWaits:
         if self._open is None:
             self._open = [0] * len(REASONS)
             self._waited = [0.0] * len(REASONS)
-        self._settle(self._open)
+        self._account(self._open)
         self._open[reason] += 1
 
     def end(self, reason: int) -> None:
         """Records the end of a wait that was started with `begin`."""
         if self._open is not None:
-            self._settle(self._open)
+            self._account(self._open)
             self._open[reason] -= 1
 
     def is_waiting(self, reason: int) -> bool:
@@ -66,13 +66,13 @@ class CallWaits:
         if self._open is None:
             spent = [0.0] * len(REASONS)
         else:
-            self._settle(self._open)
+            self._account(self._open)
             spent = self._waited.copy()
         spent[QUEUE] = queued
         spent[EVENT_LOOP] = max(0.0, total - sum(spent))
         return spent
 
-    def _settle(self, open_waits: list[int]) -> None:
+    def _account(self, open_waits: list[int]) -> None:
         """Adds the time since a wait last began or ended to the first reason with an open wait."""
         now = self._now()
         for reason, count in enumerate(open_waits):

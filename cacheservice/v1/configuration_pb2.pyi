@@ -61,7 +61,7 @@ class RingPlace(_message.Message):
 Global___RingPlace: _TypeAlias = RingPlace  # noqa: Y015
 
 @_typing.final
-class Seat(_message.Message):
+class MemberRecord(_message.Message):
     """A node in a configuration."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -92,7 +92,7 @@ class Seat(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Seat: _TypeAlias = Seat  # noqa: Y015
+Global___MemberRecord: _TypeAlias = MemberRecord  # noqa: Y015
 
 @_typing.final
 class Voters(_message.Message):
@@ -123,7 +123,7 @@ class Voters(_message.Message):
     DISKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def disks(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The Seat.disk of each, by node id."""
+        """The MemberRecord.disk of each, by node id."""
 
     def __init__(
         self,
@@ -245,7 +245,7 @@ class Placement(_message.Message):
 
     @_builtins.property
     def disks(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The Seat.disk of each node in the ring that has not lost its entries."""
+        """The MemberRecord.disk of each node in the ring that has not lost its entries."""
 
     @_builtins.property
     def ranks(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -295,7 +295,7 @@ class Holder(_message.Message):
     node_id: _builtins.str
     """The node that used the directory."""
     disk: _builtins.int
-    """The node's Seat.disk at that time."""
+    """The node's MemberRecord.disk at that time."""
     def __init__(
         self,
         *,
@@ -359,19 +359,19 @@ class Configuration(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class SeatsEntry(_message.Message):
+    class RecordsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
         VALUE_FIELD_NUMBER: _builtins.int
         key: _builtins.str
         @_builtins.property
-        def value(self) -> Global___Seat: ...
+        def value(self) -> Global___MemberRecord: ...
         def __init__(
             self,
             *,
             key: _builtins.str = ...,
-            value: Global___Seat | None = ...,
+            value: Global___MemberRecord | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -402,7 +402,7 @@ class Configuration(_message.Message):
 
     TERM_FIELD_NUMBER: _builtins.int
     FIRST_VERSION_FIELD_NUMBER: _builtins.int
-    SEATS_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     HANDOFF_FIELD_NUMBER: _builtins.int
@@ -430,7 +430,7 @@ class Configuration(_message.Message):
     completions_lost_ms: _builtins.int
     """The highest completions_lost_ms of the members."""
     @_builtins.property
-    def seats(self) -> _containers.MessageMap[_builtins.str, Global___Seat]:
+    def records(self) -> _containers.MessageMap[_builtins.str, Global___MemberRecord]:
         """The members, and the excluded nodes for which they keep hints."""
 
     @_builtins.property
@@ -454,7 +454,7 @@ class Configuration(_message.Message):
         *,
         term: _builtins.int = ...,
         first_version: _builtins.int = ...,
-        seats: _abc.Mapping[_builtins.str, Global___Seat] | None = ...,
+        records: _abc.Mapping[_builtins.str, Global___MemberRecord] | None = ...,
         target: _abc.Iterable[Global___RingPlace] | None = ...,
         placements: _abc.Mapping[_builtins.int, Global___Placement] | None = ...,
         handoff: _builtins.int = ...,
@@ -468,7 +468,7 @@ class Configuration(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "placements", b"placements", "seats", b"seats", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "placements", b"placements", "records", b"records", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -519,7 +519,7 @@ class LifelineState(_message.Message):
     node_id: _builtins.str
     """The node."""
     disk: _builtins.int
-    """Its Seat.disk."""
+    """Its MemberRecord.disk."""
     has_gone_on: _builtins.bool
     """True if it has accepted a term without the observer."""
     has_ended: _builtins.bool
@@ -572,9 +572,9 @@ class NodeStatus(_message.Message):
     UNSENT_TO_FIELD_NUMBER: _builtins.int
     ACCUSED_FIELD_NUMBER: _builtins.int
     process: _builtins.int
-    """Its Seat.process."""
+    """Its MemberRecord.process."""
     disk: _builtins.int
-    """Its Seat.disk."""
+    """Its MemberRecord.disk."""
     is_leaving: _builtins.bool
     """True while it drains."""
     is_vote_saved: _builtins.bool

@@ -33,7 +33,7 @@ class LifelineRequest(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     process: _builtins.int
-    """The sender's Seat.process."""
+    """The sender's MemberRecord.process."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the receiver."""
@@ -62,7 +62,7 @@ class LifelineResponse(_message.Message):
     HAS_GONE_ON_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     disk: _builtins.int
-    """The receiver's Seat.disk."""
+    """The receiver's MemberRecord.disk."""
     has_gone_on: _builtins.bool
     """True if it has accepted a term without the caller, and has not been in a term with the caller since."""
     ring_epoch: _builtins.int
@@ -773,7 +773,7 @@ class ReplicaEntry(_message.Message):
     IS_ABSENCE_FIELD_NUMBER: _builtins.int
     IS_CHECK_FIELD_NUMBER: _builtins.int
     PROVISIONAL_FIELD_NUMBER: _builtins.int
-    ORIGIN_FIELD_NUMBER: _builtins.int
+    SOURCE_VERSION_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     version: _builtins.int
@@ -806,7 +806,7 @@ class ReplicaEntry(_message.Message):
     """With `removed`: nothing changes. The receiver only reports the version of its entry."""
     provisional: _builtins.bool
     """True: the value was loaded within a settle window, and nothing may extend its time to live."""
-    origin: _builtins.int
+    source_version: _builtins.int
     """If not 0, the lower version of the entry from which this one derives. Fences compare it instead."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -835,11 +835,11 @@ class ReplicaEntry(_message.Message):
         is_absence: _builtins.bool = ...,
         is_check: _builtins.bool = ...,
         provisional: _builtins.bool = ...,
-        origin: _builtins.int = ...,
+        source_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "is_absence", b"is_absence", "is_check", b"is_check", "key", b"key", "load_ms", b"load_ms", "origin", b"origin", "provisional", b"provisional", "removed", b"removed", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "is_absence", b"is_absence", "is_check", b"is_check", "key", b"key", "load_ms", b"load_ms", "provisional", b"provisional", "removed", b"removed", "source_version", b"source_version", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1356,7 +1356,7 @@ class OfferRequest(_message.Message):
 
     @_builtins.property
     def copies(self) -> Global___Copies:
-        """At most 10,000. A negative entry stands for a deletion. One with an origin is an edit of that version."""
+        """At most 10,000. A negative entry stands for a deletion. One with a source_version is an edit of that version."""
 
     def __init__(
         self,
@@ -1387,7 +1387,7 @@ class ReadingRequest(_message.Message):
     above: _builtins.int
     """A version that all later writes of the receiver must exceed."""
     fence_within_ms: _builtins.int
-    """Milliseconds within which a fence may follow. The receiver sets ReplicaEntry.origin for that long, but for
+    """Milliseconds within which a fence may follow. The receiver sets ReplicaEntry.source_version for that long, but for
     at most ten minutes.
     """
     @_builtins.property

@@ -10,7 +10,7 @@
 typedef Entry {
     byte version;  /* 0 if the key is missing. */
     byte created;
-    byte origin;
+    byte source_version;
     byte root      /* Only for the checks: the time at which its contents began. */
 }
 
@@ -31,7 +31,7 @@ byte time = 1;
 bool is_majority, has_gap, is_flushing;
 Entry offer, before;
 
-inline put(to, at, made, from, began) { to.version = at; to.created = made; to.origin = from; to.root = began }
+inline put(to, at, made, from, began) { to.version = at; to.created = made; to.source_version = from; to.root = began }
 inline clear(to) { put(to, 0, 0, 0, 0) }
 inline take() { put(OURS, offer.version, offer.created, 0, offer.root) }
 
@@ -51,7 +51,7 @@ inline list(own) {
 #ifdef NO_ORIGINS
 #define OURS_IS_EDIT false
 #else
-#define OURS_IS_EDIT OURS.origin
+#define OURS_IS_EDIT OURS.source_version
 #endif
 
 /* Reconciliation._offer_of and _verdict */
@@ -60,14 +60,14 @@ inline merge_listed() {
 #ifdef NO_EDIT_FLAG
     offer.created = time;
 #else
-    offer.origin = (LOSER.replaced_at -> 0 : (LOSER.base -> LOSER.base : NO_BASE));
+    offer.source_version = (LOSER.replaced_at -> 0 : (LOSER.base -> LOSER.base : NO_BASE));
 #endif
     if
     :: !OURS.version -> if :: IS_UNTOUCHED -> take() :: else fi
 #ifndef NO_SAME_BASE
-    :: OURS.version && offer.origin == OURS.version -> take()
+    :: OURS.version && offer.source_version == OURS.version -> take()
 #endif
-    :: OURS.version && !offer.origin ->
+    :: OURS.version && !offer.source_version ->
         if
         :: offer.created > OURS.created -> take()
         :: offer.created <= OURS.created && OURS_IS_EDIT -> clear(OURS)
@@ -104,7 +104,7 @@ init {
         :: list(side[id]);
            if
            :: side[id].entry.version ->
-               side[id].entry.origin = (side[id].entry.origin -> side[id].entry.origin : side[id].entry.version);
+               side[id].entry.source_version = (side[id].entry.source_version -> side[id].entry.source_version : side[id].entry.version);
                side[id].entry.version = time; side[id].entry.created = time
            :: else -> put(side[id].entry, time, time, 0, time)
            fi
@@ -115,7 +115,7 @@ init {
     :: break
     od;
 
-    put(before, OURS.version, OURS.created, OURS.origin, OURS.root);
+    put(before, OURS.version, OURS.created, OURS.source_version, OURS.root);
     if :: LOSER.is_listed && !has_gap -> merge_listed() :: else fi;
 #ifndef NO_COPIES
     merge_copy();

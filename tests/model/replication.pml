@@ -55,13 +55,13 @@
 #define EARLIER 2
 
 /* The current Configuration, its Placement, and the key's Holders. */
-byte seats, members, placed, in_sync, primary;
+byte records, members, placed, in_sync, primary;
 byte rank[NODES], rank_after_hints[NODES];
 byte lost;  /* Nodes whose disk is not the one in Placement.disks. */
 bool is_moving, is_lagging;
-#define TARGETS   (OWNERS(seats) & members)
+#define TARGETS   (OWNERS(records) & members)
 #define PRESENT   (placed & members & ~lost)
-#define IS_STABLE (!is_moving && !is_lagging && PRESENT == placed && placed == OWNERS(seats))
+#define IS_STABLE (!is_moving && !is_lagging && PRESENT == placed && placed == OWNERS(records))
 
 typedef Node {
     byte entry;
@@ -104,7 +104,7 @@ inline adopt() {
             node[i].in_term = CURRENT; node[i].entry = NUMBER(node[i].entry);
             node[i].is_primary = (i == primary);
             node[i].replicas = (i == primary -> (PRESENT | TARGETS | OWNERS(members)) & ~BIT(i) : 0);
-            node[i].needs_hint = (i == primary && ((placed | OWNERS(seats)) & seats & ~members) != 0)
+            node[i].needs_hint = (i == primary && ((placed | OWNERS(records)) & records & ~members) != 0)
         :: else ->
             node[i].in_term = (node[i].in_term -> EARLIER : 0); node[i].sent_in = (node[i].sent_in -> EARLIER : 0)
         fi
@@ -206,7 +206,7 @@ proctype serve(byte me) {
 
     /* HintedHandoff.deliver */
     :: d_step {
-        HAS(hinted, me) && IS_CURRENT(me) && members == seats && IS_IDLE(me) &&
+        HAS(hinted, me) && IS_CURRENT(me) && members == records && IS_IDLE(me) &&
         (primary == NOBODY || IS_CURRENT(primary));
         CUT(hinted, BIT(me));
         if
@@ -299,7 +299,7 @@ inline begin_term() {
 }
 
 /* _Succession.configuration, when the nodes change. */
-#define IS_FAULT (!WITHIN(members & ~restarted, next_members) || !WITHIN(seats & ~restarted, next_seats))
+#define IS_FAULT (!WITHIN(members & ~restarted, next_members) || !WITHIN(records & ~restarted, next_records))
 inline change_nodes() {
     faults = faults + IS_FAULT;
     was_stable = IS_STABLE;
@@ -308,15 +308,15 @@ inline change_nodes() {
     ADD(lost, wiped & members & placed);
     split_ranks();
     if
-    :: next_seats != seats || restarted & members ->
+    :: next_records != records || restarted & members ->
         EACH(i) { rank_after_hints[i] = rank[i] }
         ADD(unverified, returned);
 #ifndef NO_REVERIFICATION
-        unverified = (was_stable -> unverified | next_seats & ~members : next_seats);
+        unverified = (was_stable -> unverified | next_records & ~members : next_records);
 #else
-        ADD(unverified, next_seats & ~members | (is_lagging -> next_seats : 0));
+        ADD(unverified, next_records & ~members | (is_lagging -> next_records : 0));
 #endif
-        seats = next_seats; is_moving = true; is_sent = false; is_lagging = (members != seats)
+        records = next_records; is_moving = true; is_sent = false; is_lagging = (members != records)
     :: else -> is_lagging = true
     fi;
     begin_term()
@@ -331,7 +331,7 @@ inline record_progress() {
     :: IS_HANDED_OFF ->
         is_moving = false; is_sent = false;
         if
-        :: primary != NOBODY -> placed = OWNERS(seats); lost = 0; EACH(i) { rank_after_hints[i] = 0 }
+        :: primary != NOBODY -> placed = OWNERS(records); lost = 0; EACH(i) { rank_after_hints[i] = 0 }
         :: else  /* Placement.awaited */
         fi
     :: else
@@ -342,10 +342,10 @@ inline record_progress() {
 }
 
 init {
-    byte n, next_members, next_seats;
+    byte n, next_members, next_records;
     atomic {
         d_step {
-            seats = ALL & ~JOINING; members = seats; placed = OWNERS(seats); lineage[1] = BIT(1);
+            records = ALL & ~JOINING; members = records; placed = OWNERS(records); lineage[1] = BIT(1);
             adopt();
             EACH(i) { node[i].entry = HAS(placed, i) }
             skip
@@ -363,16 +363,16 @@ init {
             :: NODES > 3 -> next_members = ALL - BIT(3)
             fi
         fi;
-        if :: next_seats = seats | next_members :: !WITHIN(seats, next_members) -> next_seats = next_members fi;
+        if :: next_records = records | next_members :: !WITHIN(records, next_members) -> next_records = next_members fi;
         d_step {
             if
             :: faults + IS_FAULT <= FAULTS &&
-               (next_members != members || next_seats != seats || restarted & members) -> change_nodes()
+               (next_members != members || next_records != records || restarted & members) -> change_nodes()
             :: else
             fi;
-            next_members = 0; next_seats = 0
+            next_members = 0; next_records = 0
         }
     }
-    :: d_step { members == seats && IS_CAUGHT_UP && (is_lagging || IS_HANDED_OFF); record_progress() }
+    :: d_step { members == records && IS_CAUGHT_UP && (is_lagging || IS_HANDED_OFF); record_progress() }
     od
 }

@@ -153,7 +153,7 @@ class Disks:
             while node.node_id in self.votes:
                 handoff = node.ownership.configuration.handoff
                 await asyncio.sleep(AFTER_HANDOFF_SECONDS / 2)
-                if node.is_settled and covered != handoff == node.ownership.configuration.handoff:
+                if node.is_balanced and covered != handoff == node.ownership.configuration.handoff:
                     covered = handoff
                     await self.write(node, clock)
 

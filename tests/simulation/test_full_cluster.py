@@ -75,7 +75,7 @@ def test_a_rolling_update_costs_no_hits_though_memory_is_full() -> None:
             await world.drain(world.nodes[name])
             assert hit_ratio(world) > before - 0.01, f"{name} is away"
             node = world.start(name)
-            while not (node.is_open and node.node.is_settled):
+            while not (node.is_open and node.node.is_balanced):
                 await asyncio.sleep(0.1)
             assert hit_ratio(world) > before - 0.01, f"{name} is back"
         world.stop()

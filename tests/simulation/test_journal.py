@@ -71,7 +71,7 @@ async def write_snapshots(world: World, random: Random) -> None:
     while True:
         await asyncio.sleep(random.uniform(0, 5))
         node = random.choice(list(world.nodes.values()))
-        if node.is_open and node.node.is_settled:
+        if node.is_open and node.node.is_balanced:
             node.spawn(world.disks.write(node.node, node.clock))
 
 
@@ -350,7 +350,7 @@ def test_neither_a_write_nor_a_handoff_completes_without_a_disk_that_hangs() -> 
             world.disks.hung = {"n3"}
             joining = world.start("n3")
             await asyncio.sleep(5)
-            assert not joining.node.is_settled
+            assert not joining.node.is_balanced
             world.disks.hung.clear()
             await world.until_whole(30)
         finally:

@@ -57,10 +57,10 @@ def test_a_stale_owner_is_compared_when_the_awaited_one_returns() -> None:
         await call(world, "n1", Set(key, b"old"))
         isolate(world, "n1", second)
         await call(world, third, Delete(key))
-        await until(lambda: len(holder.ownership.configuration.seats) == 3)
+        await until(lambda: len(holder.ownership.configuration.records) == 3)
         world.network.cut.clear()
         isolate(world, third)
-        await until(lambda: stale.is_settled and len(stale.ownership.configuration.seats) == 4)
+        await until(lambda: stale.is_balanced and len(stale.ownership.configuration.records) == 4)
         assert not stale.ownership.holders(key).primary
         holder.replicator.hints.clear()  # As a restart from its disk would.
         await heal(world)

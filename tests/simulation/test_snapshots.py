@@ -212,7 +212,7 @@ def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
         for some in [[name] for name in others] if when_settled else [others]:
             await start_all(world, some, pause=0.25 if when_settled else 0)
             for node in map(world.nodes.__getitem__, some):
-                while when_settled and not node.node.is_settled:
+                while when_settled and not node.node.is_balanced:
                     await asyncio.sleep(0.001)
                 assert not any(compress(await read(node), gone))
         await world.until_whole(30)

@@ -528,7 +528,7 @@ class World:
             node.members(State.ALIVE, State.SUSPECT) == names == node.members(State.ALIVE)
             and {member.node_id for member in node.ring.members} == names
             and all(member.phase is Phase.SERVING for member in node.core.members if member.is_reachable)
-            and node.node.is_settled
+            and node.node.is_balanced
             and node.node.ownership.configuration.members == names
             and node.node.ownership.is_serving()
             for node in self.nodes.values()

@@ -209,7 +209,7 @@ class Batch(ABC):
             batch.maybe_executed = self.maybe_executed
         return batch
 
-    def settle(self, response: pb.ExchangeResponse) -> tuple[list[int], list[int]]:
+    def complete(self, response: pb.ExchangeResponse) -> tuple[list[int], list[int]]:
         """Delivers the results.
 
         Returns the rows to retry on another node, and the rows to retry on this one.

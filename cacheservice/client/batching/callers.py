@@ -169,12 +169,12 @@ class MultiKeyCaller(ResultReceiver):
             self._results.update(zip(keys, results, strict=True))
         else:
             self._results.update(pair for pair in zip(keys, results, strict=True) if pair[1] is not None)
-        self._settle(len(keys))
+        self._complete(len(keys))
 
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:
         del row
         self._failed[key] = error.copy()
-        self._settle(1)
+        self._complete(1)
 
     def select(self, rows: Sequence[int]) -> MultiKeyCaller:
         del rows
@@ -195,7 +195,7 @@ class MultiKeyCaller(ResultReceiver):
     def is_multi_key(self) -> bool:
         return True
 
-    def _settle(self, rows: int) -> None:
+    def _complete(self, rows: int) -> None:
         self._missing -= rows
         if not self._missing:
             self._end()

@@ -75,15 +75,15 @@ class Race(ResultReceiver):
     The first result of each row counts, and an error only if both nodes return one.
     """
 
-    __slots__ = ("_failed", "_receiver", "_rows", "_settled")
+    __slots__ = ("_completed", "_failed", "_receiver", "_rows")
 
     def __init__(
-        self, receiver: ResultReceiver, rows: Sequence[int], settled: set[int], failed: set[int]
+        self, receiver: ResultReceiver, rows: Sequence[int], completed: set[int], failed: set[int]
     ) -> None:
         self._receiver = receiver
         self._rows = rows
         """The positions of this part's rows in the original batch of `receiver`."""
-        self._settled = settled
+        self._completed = completed
         self._failed = failed
 
     @classmethod
@@ -92,25 +92,25 @@ class Race(ResultReceiver):
         return cls(receiver, range(rows), set(), set(range(rows)).difference(hedged_rows))
 
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
-        left = [position for position, row in enumerate(self._rows) if row not in self._settled]
+        left = [position for position, row in enumerate(self._rows) if row not in self._completed]
         if left:
             rows = [self._rows[position] for position in left]
-            self._settled.update(rows)
+            self._completed.update(rows)
             self._receiver.select(rows).done(
                 [keys[position] for position in left], [results[position] for position in left]
             )
 
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:
         failed = self._rows[row]
-        if failed in self._settled:
+        if failed in self._completed:
             return
         if failed in self._failed:
-            self._settled.add(failed)
+            self._completed.add(failed)
             self._receiver.select([failed]).failed(0, key, error)
         self._failed.add(failed)
 
     def select(self, rows: Sequence[int]) -> Race:
-        return Race(self._receiver, [self._rows[row] for row in rows], self._settled, self._failed)
+        return Race(self._receiver, [self._rows[row] for row in rows], self._completed, self._failed)
 
     def callers(self, row: int) -> int:
         return self._receiver.callers(self._rows[row])
@@ -120,7 +120,7 @@ class Race(ResultReceiver):
 
     @property
     def is_done(self) -> bool:
-        return self._receiver.is_done or all(row in self._settled for row in self._rows)
+        return self._receiver.is_done or all(row in self._completed for row in self._rows)
 
     @property
     def is_multi_key(self) -> bool:

@@ -489,11 +489,11 @@ class Router(Dispatcher):
     def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
         if batch.is_presumed_lost and not batch.maybe_executed:
             self.abandoned.remove_batch(batch)
-        self._settle(stream, batch, response)
+        self._complete(stream, batch, response)
         if self._held or self._barriers:
             self._resume_writes()
 
-    def _settle(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
+    def _complete(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
         placement = self.placement
         if placement is not None and response.ring_epoch != placement.epoch and stream not in self._leaving:
             self.driver.on_ring_mismatch(stream.address, response.ring_epoch)
@@ -516,7 +516,7 @@ class Router(Dispatcher):
                 self._record_hot_keys(batch, response)
             if isinstance(batch, LeasedReadBatch) and response.errors:
                 self._release_failed_leases(batch, response)
-        fail_over_rows, retry_rows = batch.settle(response)
+        fail_over_rows, retry_rows = batch.complete(response)
         if fail_over_rows and batch.error is not None:
             self.fail_over(stream, batch.select(fail_over_rows), batch.error)
         if retry_rows:

@@ -193,7 +193,7 @@ class Pops:
         task.add_done_callback(lambda _: self.undoing.get(key) is task and self.undoing.pop(key))
         return task
 
-    async def settle(self, key: str, seconds: float | None = None) -> None:
+    async def wait_for_returns(self, key: str, seconds: float | None = None) -> None:
         """Waits for the key's push-backs in flight, so that the next call sees their elements."""
         if key in self.undoing:
             await asyncio.wait([self.undoing[key]], timeout=seconds)
@@ -201,7 +201,7 @@ class Pops:
     async def close(self) -> None:
         """Waits for all push-backs. The client's timeout bounds each of their calls."""
         for key in list(self.undoing):
-            await self.settle(key)
+            await self.wait_for_returns(key)
 
     async def _push_back_all(self, key: str, earlier: asyncio.Task[None] | None) -> None:
         """Reverses the key's undone pops, the latest first, which restores the order of their elements."""

@@ -345,7 +345,7 @@ class ReadThrough:
                 plan.found[key] = result
         return inherited
 
-    async def settle(
+    async def complete(
         self, loads: Sequence[Load], values: Mapping[str, Any], options: CachingOptions
     ) -> dict[str, Any]:
         """Stores the loader's results. Returns the values as later readers get them; None if there is none.
@@ -415,7 +415,7 @@ class ReadThrough:
         with self._ending_write(load, key, cache):
             try:
                 if load is not None:
-                    await self.settle([load], {key: value}, options)
+                    await self.complete([load], {key: value}, options)
             except Exception:
                 await cache.delete(key)
                 raise
@@ -537,7 +537,7 @@ class ReadThrough:
             if sys.version_info >= (3, 13):
                 raise asyncio.CancelledError
             return {load.key: values.get(load.key) for load in loads}
-        return await self.settle(loads, values, options)
+        return await self.complete(loads, values, options)
 
     async def _refresh(self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions) -> None:
         try:

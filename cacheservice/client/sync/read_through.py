@@ -117,4 +117,4 @@ def _load(
         run(lambda steps: steps.abort(loads, None))
         raise
     else:
-        plan.found |= run(lambda steps: steps.settle(loads, values, options))
+        plan.found |= run(lambda steps: steps.complete(loads, values, options))

@@ -210,7 +210,7 @@ class Session:
                 break
             self._poll(self._driver.seconds_to_timer(CHECK_SECONDS))
         if self._sent:
-            self._forget_settled()
+            self._forget_completed()
         if self.is_retired or (self._is_closing and len(self._calls) == 1):
             self._disconnect()
         else:
@@ -248,7 +248,7 @@ class Session:
         self._driver.run_timers(self._polled_at)
         return bool(ready)
 
-    def _forget_settled(self) -> None:
+    def _forget_completed(self) -> None:
         for request_id, batch in list(self._sent.items()):
             futures: Any = batch.receiver.awaited()
             is_expired = batch.deadline <= self._polled_at

@@ -37,18 +37,18 @@ class _Subscription:
         self._connection = owner.connection
         self._head = [b"pmessage", name] if is_pattern else [b"message"]
         self._confirmation = Push([b"psubscribe" if is_pattern else b"subscribe", name, len(owner) + 1])
-        self.is_settled = asyncio.Event()
+        self.has_answer = asyncio.Event()
         self.resources = ExitStack()
 
     def on_begin(self) -> None:
         self._connection.push(self._confirmation)
-        self.is_settled.set()
+        self.has_answer.set()
 
     def on_message(self, topic: str, value: bytes) -> None:
         self._connection.push(Push([*self._head, to_bytes(topic), value]))
 
     def on_end(self, reason: str) -> None:
-        self.is_settled.set()
+        self.has_answer.set()
         if not self._connection.is_closed:
             _log.debug("disconnecting subscriber %d: %s", self._connection.id, reason)
             self._connection.port.clients.drop(self._connection, "subscription")
@@ -93,7 +93,7 @@ class Subscriptions:
             connection.intercept = _execute_subscribed
         try:
             async with asyncio.timeout(connection.gateway.default_timeout_ms / 1_000):
-                await subscription.is_settled.wait()
+                await subscription.has_answer.wait()
         except TimeoutError:  # Clients subscribe again after a lost connection, but not after an error.
             subscription.on_end("a node did not confirm the subscription")
 

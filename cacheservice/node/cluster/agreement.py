@@ -76,7 +76,7 @@ _INFINITE_MS = 1 << 61
 
 @dataclass(frozen=True, slots=True)
 class VoteStorage:
-    """A data directory's identity (`Seat.disk`), and the vote that the node's last process left in it."""
+    """A data directory's identity (`MemberRecord.disk`), and the vote that the last process left in it."""
 
     disk: int
     save: Callable[[Vote], Awaitable[bool]]
@@ -111,7 +111,7 @@ class Agreement:
         replication: Replication,
         timeout_ms: int,
     ) -> None:
-        """`process` is the node's `Seat.process`. A node has `timeout_ms` to respond to a ping."""
+        """`process` is the node's `MemberRecord.process`. A node has `timeout_ms` to respond to a ping."""
         self.process = process
         self.disk = process if storage is None else storage.disk
         self.on_vote: Callable[[], None] = lambda: None
@@ -354,7 +354,7 @@ class Agreement:
         before, joined = ownership.configuration, configuration.joined(self._node_id, self.process)
         is_unbroken = joined > 0 and joined == ownership.joined
         self._vote = self._vote._replace(promised=max(self._vote.promised, configuration.term))
-        excluded = sorted(configuration.seats.keys() - configuration.members)
+        excluded = sorted(configuration.records.keys() - configuration.members)
         self._excluded_since = {node_id: self._excluded_since.get(node_id, now) for node_id in excluded}
         self.has_quorum = True
         if not configuration.volatile.is_contested:
@@ -449,12 +449,12 @@ class Agreement:
 
     def _judge_work(self, now: int) -> None:
         current, accused = self._ownership.configuration, self.lateness.accused
-        seats = current.seats
-        members = {node_id: seat.process for node_id, seat in seats.items() if seat.joined}
+        records = current.records
+        members = {node_id: record.process for node_id, record in records.items() if record.joined}
         if self._stalled_until == now or not members.keys().isdisjoint(self.unreachable):
             self.lateness.excuse_all()
         for node_id in members if current.is_moving else ():
-            if not current.volatile.is_present(node_id, seats):
+            if not current.volatile.is_present(node_id, records):
                 self.lateness.excuse_warming(node_id)
         self.lateness.tick(members, now)
         for node_id in sorted(self.lateness.accused - accused):
@@ -600,7 +600,7 @@ class Agreement:
     def _is_change_due(self) -> bool:
         current, place = self._ownership.configuration, self._place()
         if not self._ownership.joined:
-            return place is not None or self._node_id in current.seats
+            return place is not None or self._node_id in current.records
         progress = self._replication.progress()
         has_finished = current.is_lagging or (current.is_moving and progress.handed_off == current.handoff)
         return (
@@ -629,12 +629,12 @@ class Agreement:
         ended = {
             node_id
             for node_id, since in self._excluded_since.items()
-            for process, disk, *_ in [current.seats[node_id]]
+            for process, disk, *_ in [current.records[node_id]]
             if self.unreachable.get(node_id) and (disk == process or now - since >= RESTART_MS)
             if (lifeline := self._lifelines.get((node_id, disk))) and lifeline.has_ended and process
         }
         if ended:  # Their volatile entries have ended with them.
-            overdue |= ended & current.volatile.awaited(current.seats)
+            overdue |= ended & current.volatile.awaited(current.records)
         return frozenset(overdue)
 
     def _is_needed(self) -> bool:
@@ -796,7 +796,7 @@ def _responses(node_ids: list[str], statuses: list[Status | None]) -> dict[str, 
 
 def _log_change(before: Configuration, after: Configuration) -> None:
     voters = dict(before.volatile.voters[-1]) if before.term and not before.may_be_split else {}
-    unheard = before.volatile.absent_voters(after.seats).intersection(voters) if voters else set()
+    unheard = before.volatile.absent_voters(after.records).intersection(voters) if voters else set()
     if not after.volatile.disks and (not before.term or before.volatile.disks):
         _log.warning("dropping any entries of default keys: no node has an up-to-date copy of them")
     elif unheard and 2 * len(unheard) >= len(voters):
@@ -806,7 +806,7 @@ def _log_change(before: Configuration, after: Configuration) -> None:
             ", ".join(sorted(unheard)),
         )
     if before.members != after.members:
-        excluded = ", ".join(sorted(after.seats.keys() - after.members))
+        excluded = ", ".join(sorted(after.records.keys() - after.members))
         _log.info(
             "term %d: writes go to %s%s",
             after.term >> PROPOSER_BITS,

@@ -169,7 +169,7 @@ def _outage(facts: Facts, guarantee: Guarantee) -> Outage | None:
         return Outage(Served.NONE, _strict_has_not_begun(current))
     placed = current.placements.get(guarantee, current.volatile)
     if placed.term != current.term:
-        return Outage(Served.NONE, _no_quorum(facts, placed.absent_voters(current.seats)))
+        return Outage(Served.NONE, _no_quorum(facts, placed.absent_voters(current.records)))
     problem = _partial_outage(facts, guarantee, placed)
     return None if problem is None else Outage(Served.PARTLY, problem)
 
@@ -221,7 +221,7 @@ def _no_quorum(facts: Facts, absent: Collection[str]) -> Problem:
 def _waits_for(facts: Facts, cause: Cause, what: str, absent: Collection[str]) -> Problem:
     names, forget = format_names(absent), f"run `cacheservice forget {' '.join(sorted(absent))}`"
     current = facts.configuration
-    if any(seat.disk != seat.process for seat in current.seats.values()):
+    if any(record.disk != record.process for record in current.records.values()):
         action = f"bring {names} back with the same data; only if it is lost, {forget}"
     elif current.members.issuperset(absent) and facts.unreachable.isdisjoint(absent):
         action = f"{forget}: without a data_dir, a node's data ends with its process"
@@ -261,7 +261,7 @@ def _strict_has_not_begun(current: Configuration) -> Problem:
 
 def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Problem | None:
     current = facts.configuration
-    awaited = placed.awaited(current.seats)
+    awaited = placed.awaited(current.records)
     if guarantee is Guarantee.VOLATILE and awaited:
         return Problem(
             Cause.MISSING_DATA,
@@ -272,7 +272,7 @@ def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Pr
     if awaited:
         return _waits_for(facts, Cause.MISSING_DATA, "some keys have no up-to-date copy in reach", awaited)
     if current.volatile.is_contested:
-        absent = current.volatile.absent_voters(current.seats)
+        absent = current.volatile.absent_voters(current.records)
         return Problem(
             Cause.NO_MAJORITY,
             f"exactly half of the nodes serve only reads and plain writes: {_away(facts, absent)}",
@@ -306,7 +306,7 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
     in_ring = {each.node_id for each in view.ring.members}
     down = (view.dead & facts.recently_dead) | (facts.unreachable & in_ring) | facts.missing_pods
     absent = down
-    missed = (facts.silent_seeds | current.volatile.absent_voters(current.seats)) - current.members
+    missed = (facts.silent_seeds | current.volatile.absent_voters(current.records)) - current.members
     # A new cluster takes a moment to notice that its last seed has joined.
     lacks_majority = current.volatile.is_minority and (missed or current.volatile.majority_term)
     if lacks_majority and not facts.has_too_few_members:

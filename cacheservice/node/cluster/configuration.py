@@ -30,10 +30,10 @@ MAX_HOLDERS = 4_096
 """Maximum size of `Placement.holders`. Beyond it, keys are refused: no disk may go unrecorded."""
 
 Voters: TypeAlias = frozenset[tuple[str, int]]
-"""The nodes among which a majority is counted, each as (node id, `Seat.disk`)."""
+"""The nodes among which a majority is counted, each as (node id, `MemberRecord.disk`)."""
 
 
-class Seat(NamedTuple):
+class MemberRecord(NamedTuple):
     """A node in a configuration."""
 
     process: int
@@ -83,7 +83,7 @@ class Placement:
     copies: int
     """Number of owners of each key in `ring`."""
     disks: Mapping[str, int]
-    """The `Seat.disk` of each node in `ring`. Nodes that have lost their entries are left out."""
+    """The `MemberRecord.disk` of each node in `ring`. Nodes that have lost their entries are left out."""
     ranks: Mapping[str, int]
     """A rank for each node in `ring`. Of a key's owners, those with the lowest rank have missed no write."""
     ranks_after_hints: Mapping[str, int]
@@ -124,30 +124,30 @@ class Placement:
         best = min(self.ranks[owner] for owner in owners)
         return [owner for owner in owners if self.ranks[owner] == best and owner in self.disks]
 
-    def is_present(self, node_id: str, seats: Mapping[str, Seat]) -> bool:
+    def is_present(self, node_id: str, records: Mapping[str, MemberRecord]) -> bool:
         """Whether a node of the ring is a member, and still has its entries."""
-        seat = seats.get(node_id)
-        return seat is not None and seat.joined > 0 and seat.disk == self.disks.get(node_id)
+        record = records.get(node_id)
+        return record is not None and record.joined > 0 and record.disk == self.disks.get(node_id)
 
-    def awaited(self, seats: Mapping[str, Seat]) -> set[str]:
+    def awaited(self, records: Mapping[str, MemberRecord]) -> set[str]:
         """Returns the absent nodes that have, or may have, the only up-to-date copies of some keys."""
-        absent = {node_id for node_id in self.disks if not self.is_present(node_id, seats)}
+        absent = {node_id for node_id in self.disks if not self.is_present(node_id, records)}
         awaited: set[str] = set()
         for owners in shared_ring(self.ring).owner_lists(self.copies) if absent else ():
             in_sync = self.in_sync(owners)
             if absent.issuperset(in_sync):
                 awaited.update(in_sync or absent.intersection(owners))
         if self.has_lost_keys():
-            awaited |= self.absent_holders(seats)
+            awaited |= self.absent_holders(records)
         return awaited
 
-    def absent_holders(self, seats: Mapping[str, Seat]) -> set[str]:
+    def absent_holders(self, records: Mapping[str, MemberRecord]) -> set[str]:
         """Returns the nodes in `holders` that are not members, or have another disk now."""
-        return {node_id for node_id, _ in self.holders - _member_disks(seats)}
+        return {node_id for node_id, _ in self.holders - _member_disks(records)}
 
-    def absent_voters(self, seats: Mapping[str, Seat]) -> set[str]:
+    def absent_voters(self, records: Mapping[str, MemberRecord]) -> set[str]:
         """Returns the nodes in `voters` that are not members, or have another disk now."""
-        present = _member_disks(seats)
+        present = _member_disks(records)
         return {node_id for voters in self.voters for node_id, _ in voters - present}
 
     def has_lost_keys(self) -> bool:
@@ -181,7 +181,7 @@ class Configuration:
     term: int = 0
     first_version: int = 0
     """Above the version of every write of earlier terms that a member holds, and below all new versions."""
-    seats: Mapping[str, Seat] = field(default_factory=dict)
+    records: Mapping[str, MemberRecord] = field(default_factory=dict)
     """The members, and the excluded nodes for which they keep hints."""
     target: tuple[RingMember, ...] = ()
     """The ring by which the entries should be placed."""
@@ -215,12 +215,12 @@ class Configuration:
     @property
     def members(self) -> frozenset[str]:
         """The nodes that take part in writes."""
-        return frozenset(node_id for node_id, seat in self.seats.items() if seat.joined)
+        return frozenset(node_id for node_id, record in self.records.items() if record.joined)
 
     @property
     def is_whole(self) -> bool:
         """Whether no node is excluded."""
-        return all(seat.joined for seat in self.seats.values())
+        return all(record.joined for record in self.records.values())
 
     @property
     def may_be_split(self) -> bool:
@@ -239,7 +239,7 @@ class Configuration:
             and self.has_all_quorums
             and all(
                 placed.ring == self.target
-                and all(placed.is_present(owner, self.seats) for owner in placed.ranks)
+                and all(placed.is_present(owner, self.records) for owner in placed.ranks)
                 for placed in self.placements.values()
             )
         )
@@ -254,8 +254,8 @@ class Configuration:
 
     def joined(self, node_id: str, process: int) -> int:
         """Returns the term since which the process has been a member; 0 if it is none."""
-        seat = self.seats.get(node_id)
-        return seat.joined if seat is not None and seat.process == process else 0
+        record = self.records.get(node_id)
+        return record.joined if record is not None and record.process == process else 0
 
     def is_in_target(self, node_id: str) -> bool:
         """Whether a node has a place in the target ring. A node that drains has none."""
@@ -263,7 +263,7 @@ class Configuration:
 
     def keeps_members_of(self, before: Configuration) -> bool:
         """Whether all members of an earlier configuration are members now, and none has restarted."""
-        return all(self.joined(each, before.seats[each].process) for each in before.members)
+        return all(self.joined(each, before.records[each].process) for each in before.members)
 
     def wants_copies_of(self, other: Configuration) -> bool:
         """Whether the members have listed all their writes since the last majority that `other` has seen."""
@@ -279,9 +279,9 @@ class Configuration:
         awaited: set[str] = set()
         for guarantee, placed in self.placements.items():
             if not self.has_quorum(guarantee):
-                awaited.update(placed.absent_voters(self.seats))
+                awaited.update(placed.absent_voters(self.records))
             elif guarantee is not Guarantee.VOLATILE:
-                awaited.update(placed.awaited(self.seats))
+                awaited.update(placed.awaited(self.records))
         return sorted(awaited)
 
     def has_left_behind(self, node_id: str) -> bool:
@@ -291,13 +291,13 @@ class Configuration:
 
     def refuses_keys(self, guarantee: Guarantee) -> bool:
         """Whether keys are unavailable, because they lack their quorum or their holders are away."""
-        return not self.has_quorum(guarantee) or bool(self.placements[guarantee].awaited(self.seats))
+        return not self.has_quorum(guarantee) or bool(self.placements[guarantee].awaited(self.records))
 
     def missing_holders(self) -> set[str]:
         """Returns the excluded nodes, and the owners of keys for which no member is in sync."""
-        missing = self.seats.keys() - self.members
+        missing = self.records.keys() - self.members
         for guarantee, placed in self.placements.items():
-            present = {node_id for node_id in placed.ranks if placed.is_present(node_id, self.seats)}
+            present = {node_id for node_id in placed.ranks if placed.is_present(node_id, self.records)}
             absent = placed.ranks.keys() - present
             if not self.has_quorum(guarantee):
                 missing |= absent or present
@@ -314,8 +314,8 @@ class Configuration:
         )
 
 
-def _member_disks(seats: Mapping[str, Seat]) -> Voters:
-    return frozenset((node_id, seat.disk) for node_id, seat in seats.items() if seat.joined)
+def _member_disks(records: Mapping[str, MemberRecord]) -> Voters:
+    return frozenset((node_id, record.disk) for node_id, record in records.items() if record.joined)
 
 
 def copies_in(ring: Ring, guarantee: Guarantee) -> int:

@@ -97,7 +97,7 @@ class Lateness:
             peer.excuse()
 
     def tick(self, members: Mapping[str, int], now: int) -> None:
-        """Ends a heartbeat. `members` has the `Seat.process` of each member, this node's too."""
+        """Ends a heartbeat. `members` has the `MemberRecord.process` of each member, this node's too."""
         self._peers = {
             node_id: peer
             for node_id, peer in self._peers.items()

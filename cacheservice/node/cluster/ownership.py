@@ -94,7 +94,7 @@ class Layout:
     def _compute(
         self, placed: tuple[str, ...], wanted: tuple[str, ...], reachable: tuple[str, ...]
     ) -> Holders:
-        placement, seats, holders = self._placement, self._configuration.seats, Holders()
+        placement, records, holders = self._placement, self._configuration.records, Holders()
         if self._guarantee is Guarantee.STRICT and Guarantee.STRICT not in self._configuration.placements:
             domains = self._target.failure_domain_count
             holders.refusal = (
@@ -108,11 +108,11 @@ class Layout:
         if placement.term != self._configuration.term:
             voters = ", ".join(sorted([voter[0] for voter in placement.voters[-1]]))
             holders.refusal = f"no majority of the nodes ({voters}) is up with its data"
-            if away := self._describe(sorted(placement.absent_voters(seats))):
+            if away := self._describe(sorted(placement.absent_voters(records))):
                 holders.refusal += f" (missing: {away})"
             holders.refusal += _REMEDY
             return holders
-        present = [each for each in placed if placement.is_present(each, seats)]
+        present = [each for each in placed if placement.is_present(each, records)]
         is_volatile = self._guarantee is Guarantee.VOLATILE
         if not is_volatile:
             # A node that leaves will not catch up, so writes do not wait for its disk, which may be failing.
@@ -122,7 +122,7 @@ class Layout:
         holders.in_sync = [each for each in in_sync if each in present]
         holders.targets = [each for each in wanted if each in self._members]
         holders.owners = list(dict.fromkeys(present + holders.targets))
-        holders.needs_hint = any(each in seats and each not in self._members for each in placed + wanted)
+        holders.needs_hint = any(each in records and each not in self._members for each in placed + wanted)
         if holders.in_sync:
             holders.primary = holders.in_sync[0]
         elif in_sync or not holders.targets:
@@ -131,11 +131,11 @@ class Layout:
                 f"no node that holds it could be reached ({away}){_RETRY if is_volatile else _REMEDY}"
             )
         elif is_volatile:
-            holders.primary = min(holders.targets, key=lambda each: seats[each].joined)
+            holders.primary = min(holders.targets, key=lambda each: records[each].joined)
         else:
             holders.is_merging = True
             holders.refusal = "a disk was lost, and the remaining copies are being merged; retry shortly"
-            if away := self._describe(sorted(placement.absent_holders(seats))):
+            if away := self._describe(sorted(placement.absent_holders(records))):
                 holders.refusal = (
                     f"a disk was lost, and nodes that may have a copy are away ({away}){_REMEDY}"
                 )
@@ -201,7 +201,7 @@ class Ownership:
         """Switches to a committed configuration, in which this node has been a member since term `joined`."""
         if joined and joined != self.joined:
             self.stale_below = configuration.first_version
-        joins = [seat.joined for seat in configuration.seats.values()]
+        joins = [record.joined for record in configuration.records.values()]
         self._holders_term = max([configuration.handoff, *joins])
         starts_alone = not self.term and len(joins) == 1  # No node can have executed a retry before.
         if self._holders_term > self.term and not starts_alone:

@@ -32,8 +32,8 @@ from cacheservice.node.cluster.configuration import (
     MIN_STRICT_COPIES,
     SEPARATELY_FOUNDED,
     Configuration,
+    MemberRecord,
     Placement,
-    Seat,
     Status,
     Voters,
     copies_in,
@@ -154,7 +154,7 @@ def choose_participants(survey: Survey, proposer: str = "") -> frozenset[str]:
     chosen = {
         node_id
         for node_id, status in statuses.items()
-        if status.place is not None or (status.is_leaving and node_id in latest.seats)
+        if status.place is not None or (status.is_leaving and node_id in latest.records)
     }
     while cuts := [(one, other) for one in chosen for other in statuses[one].unreachable & chosen]:
         counts = Counter(node_id for cut in cuts for node_id in cut)
@@ -185,7 +185,7 @@ def _can_spare(survey: Survey, nodes: frozenset[str], unfit: set[str], term: int
     return (
         draft is not None
         and all(placed.majority_term == term for placed in draft.placements.values())
-        and all(unfit.isdisjoint(placed.awaited(draft.seats)) for placed in draft.placements.values())
+        and all(unfit.isdisjoint(placed.awaited(draft.records)) for placed in draft.placements.values())
         and not any(_may_have_own_writes(each, survey.statuses[each], draft) for each in unfit)
     )
 
@@ -203,7 +203,7 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
             guarantee: (placed.term == each.term, placed.is_minority, placed.is_contested, placed.voters[-1])
             for guarantee, placed in each.placements.items()
         }
-        return each.seats, each.handoff, each.is_moving, each.is_lagging, each.unsent_to, quorums
+        return each.records, each.handoff, each.is_moving, each.is_lagging, each.unsent_to, quorums
 
     if any(flush.version == after.first_version for flush in after.flushes):
         return False
@@ -237,7 +237,7 @@ class _Succession:
         self._running = {
             node_id
             for node_id, status in self._present.items()
-            if node_id in last.seats and last.seats[node_id].process == status.process
+            if node_id in last.records and last.records[node_id].process == status.process
         }
         """The participants that have not restarted since the last configuration."""
         self._is_cold = all(self._present[node_id].place is None for node_id in self._running)
@@ -249,7 +249,7 @@ class _Succession:
         last, term = self._last, self._term
         if not last.term:
             return self._founding()
-        if self._is_cold and any(map(self._is_about_to_enter, last.seats)):
+        if self._is_cold and any(map(self._is_about_to_enter, last.records)):
             return None
         before = self._latest_placements()
         quorums = {guarantee: self._quorum(guarantee, placed) for guarantee, placed in before.items()}
@@ -262,13 +262,13 @@ class _Succession:
         diverged = unlisted | {each for each, status in self._present.items() if _has_diverged(status, live)}
         is_outdated = any(not self._present[each].vote.accepted.volatile.is_minority for each in unlisted)
         unbroken = set() if is_outdated else self._running - diverged
-        seats = self._seats(unbroken.intersection(*(placed.members for placed in live.values())))
-        target = self._target(seats)
+        records = self._records(unbroken.intersection(*(placed.members for placed in live.values())))
+        target = self._target(records)
         if Guarantee.VOLATILE not in live or not target:
             return None
         if is_outdated:
             live[Guarantee.VOLATILE] = replace(live[Guarantee.VOLATILE], disks={})
-        live = {guarantee: self._ranked(guarantee, placed, seats) for guarantee, placed in live.items()}
+        live = {guarantee: self._ranked(guarantee, placed, records) for guarantee, placed in live.items()}
         is_restored = self._is_cold and any(
             self._present[each].restored for each in self._present.keys() - self._running
         )
@@ -281,7 +281,7 @@ class _Succession:
             last,
             term=term,
             first_version=self._first_version,
-            seats=seats,
+            records=records,
             target=target,
             placements=live,
             flushes=next_flushes(
@@ -293,7 +293,7 @@ class _Succession:
         if diverged or self._needs_handoff(next_):
             live = {each: replace(placed, ranks_after_hints=placed.ranks) for each, placed in live.items()}
             next_ = replace(next_, placements=live, handoff=term, is_moving=True, is_lagging=False)
-        elif seats != last.seats:
+        elif records != last.records:
             next_ = replace(next_, is_lagging=True)
         elif last.is_whole:
             next_ = self._with_progress(next_)
@@ -317,30 +317,30 @@ class _Succession:
         status = self._survey.statuses.get(node_id)
         if status is None or status.place or status.is_leaving:
             return False
-        return status.restored > 0 and status.process != self._last.seats[node_id].process
+        return status.restored > 0 and status.process != self._last.records[node_id].process
 
     def _founding(self) -> Configuration | None:
         """Returns the first configuration of a cluster, unless a silent node may know an earlier one."""
         if self._survey.alive - self._survey.statuses.keys():
             return None
-        term, seats = self._term, self._seats(set())
-        target = self._target(seats)
+        term, records = self._term, self._records(set())
+        target = self._target(records)
         version, is_minority = self._first_version, self._survey.lacks_seeds
-        if not target or (is_minority and len(seats) < self._survey.min_members):
+        if not target or (is_minority and len(records) < self._survey.min_members):
             return None
         empty = Placement(
             term,
             0 if is_minority else term,
             (version,),
-            (_voters(seats),),
-            frozenset(seats),
+            (_voters(records),),
+            frozenset(records),
             (),
             0,
             {},
             {},
             {},
         )
-        placements = {each: _placed_by(target, each, empty, seats) for each in self._guarantees(target)}
+        placements = {each: _placed_by(target, each, empty, records) for each in self._guarantees(target)}
         is_moving = len(target) > 1 and any(each.restored for each in self._present.values())
         if is_moving:
             # Copied files may differ, so only one owner of each key is in sync. The others offer theirs.
@@ -354,7 +354,7 @@ class _Succession:
             }
         listed_since = version if is_minority else 0
         return Configuration(
-            term, version, seats, target, placements, term, is_moving, listed_since=listed_since
+            term, version, records, target, placements, term, is_moving, listed_since=listed_since
         )
 
     def _guarantees(self, ring: tuple[RingMember, ...]) -> list[Guarantee]:
@@ -412,7 +412,7 @@ class _Succession:
     def _has_started_apart(self, placed: Placement) -> bool:
         """Whether all participants have started without a node that may still be serving its entries."""
         if not self._survey.lacks_seeds or any(
-            0 < self._last.seats[each].joined <= placed.majority_term for each in self._running
+            0 < self._last.records[each].joined <= placed.majority_term for each in self._running
         ):
             return False
         absent = dict(placed.voters[-1]).keys() - self._survey.statuses.keys()
@@ -441,7 +441,7 @@ class _Succession:
         needs_disk = max(len(counted), len(self._present)) > 1
         votes = sum(self._present[each].is_vote_saved or not needs_disk for each in attending)
         has_witness = any(
-            0 < self._last.seats[each].joined <= placed.term and not self._present[each].is_leaving
+            0 < self._last.records[each].joined <= placed.term and not self._present[each].is_leaving
             for each in self._running & placed.members & attending
         )
         return Tally(
@@ -473,40 +473,42 @@ class _Succession:
             return False
         return node_id in self._survey.forgotten or (status is not None and guarantee is Guarantee.VOLATILE)
 
-    def _seats(self, unbroken: set[str]) -> dict[str, Seat]:
-        """Returns the seats of the participants, and of the absent nodes that may still return."""
-        survey, seats = self._survey, {}
-        for node_id, seat in self._last.seats.items():
-            is_restarting = not seat.process or (self._is_cold and seat.disk != seat.process)
+    def _records(self, unbroken: set[str]) -> dict[str, MemberRecord]:
+        """Returns the records of the participants, and of the absent nodes that may still return."""
+        survey, records = self._survey, {}
+        for node_id, record in self._last.records.items():
+            is_restarting = not record.process or (self._is_cold and record.disk != record.process)
             if node_id not in survey.overdue | survey.forgotten and (
                 is_restarting or node_id not in survey.dead
             ):
-                seats[node_id] = Seat(0 if is_restarting else seat.process, seat.disk, 0)
+                records[node_id] = MemberRecord(0 if is_restarting else record.process, record.disk, 0)
         for node_id, status in self._present.items():
-            joined = self._last.seats[node_id].joined if node_id in unbroken else 0
+            joined = self._last.records[node_id].joined if node_id in unbroken else 0
             has_joined = 0 < joined <= status.vote.accepted.term  # `_has_gap` relies on this.
-            new = Seat(status.process, status.disk, self._term, is_unsaved=not status.is_vote_saved)
-            seats[node_id] = self._last.seats[node_id] if has_joined else new
+            new = MemberRecord(status.process, status.disk, self._term, is_unsaved=not status.is_vote_saved)
+            records[node_id] = self._last.records[node_id] if has_joined else new
             if joined == self._last.term and not (status.vote.is_committed or status.is_vote_saved):
                 # The disk may have failed between that term's promise and its accept.
-                seats[node_id] = seats[node_id]._replace(is_unsaved=True)
-        return dict(sorted(seats.items()))
+                records[node_id] = records[node_id]._replace(is_unsaved=True)
+        return dict(sorted(records.items()))
 
-    def _target(self, seats: Mapping[str, Seat]) -> tuple[RingMember, ...]:
+    def _target(self, records: Mapping[str, MemberRecord]) -> tuple[RingMember, ...]:
         """Returns the places that the participants ask for. Excluded nodes keep theirs."""
-        excluded = seats.keys() - self._present.keys()
+        excluded = records.keys() - self._present.keys()
         places = [status.place for status in self._present.values() if status.place is not None]
         places = [place for place in places if place.node_id not in self._failing]
         return tuple(sorted(places + [place for place in self._last.target if place.node_id in excluded]))
 
-    def _has_entries(self, guarantee: Guarantee, node_id: str, disk: int, seats: Mapping[str, Seat]) -> bool:
+    def _has_entries(
+        self, guarantee: Guarantee, node_id: str, disk: int, records: Mapping[str, MemberRecord]
+    ) -> bool:
         """Whether a node still has the entries that it had in the last term."""
         restarted = None if node_id in self._running else self._present.get(node_id)
         if guarantee is not Guarantee.VOLATILE:
             return not self._is_disk_gone(guarantee, node_id, disk)
         if restarted is None:
-            return node_id in seats
-        is_expected = self._is_cold or not self._last.seats[node_id].process
+            return node_id in records
+        is_expected = self._is_cold or not self._last.records[node_id].process
         return is_expected and restarted.disk == disk and restarted.restored > 0
 
     def _holders(self, guarantee: Guarantee, placed: Placement) -> Voters:
@@ -524,20 +526,22 @@ class _Succession:
         if status.disk != placed.disks[node_id]:
             return False  # Another disk says nothing about the awaited one.
         # A member has accepted the term in which it joined, unless an older copy of its disk was put back.
-        seat = self._last.seats.get(node_id)
+        record = self._last.records.get(node_id)
         return status.has_journal_gap or (
-            seat is not None
-            and seat.disk == status.disk
-            and not seat.is_unsaved
-            and status.vote.accepted.term < seat.joined < self._last.term
+            record is not None
+            and record.disk == status.disk
+            and not record.is_unsaved
+            and status.vote.accepted.term < record.joined < self._last.term
         )
 
-    def _ranked(self, guarantee: Guarantee, placed: Placement, seats: Mapping[str, Seat]) -> Placement:
+    def _ranked(
+        self, guarantee: Guarantee, placed: Placement, records: Mapping[str, MemberRecord]
+    ) -> Placement:
         """Splits each rank, so that the nodes that may miss writes come after those that do not."""
         disks = {
             each: disk
             for each, disk in placed.disks.items()
-            if self._has_entries(guarantee, each, disk, seats)
+            if self._has_entries(guarantee, each, disk, records)
             and (guarantee is Guarantee.VOLATILE or not self._has_gap(each, placed))
         }
 
@@ -545,21 +549,21 @@ class _Succession:
             rank = placed.ranks[node_id]
             if node_id not in disks:
                 return rank, _Standing.LOST
-            if not placed.is_present(node_id, seats):
+            if not placed.is_present(node_id, records):
                 return rank, _Standing.ABSENT
             if guarantee is not Guarantee.VOLATILE and node_id in self._failing:
-                return rank, _Standing.FAILING, seats[node_id].disk
+                return rank, _Standing.FAILING, records[node_id].disk
             if guarantee is Guarantee.VOLATILE and node_id not in self._running:
                 status = self._present[node_id]
                 kind = _Standing.INCOMPLETE if status.restored == INCOMPLETE else _Standing.RESTARTED
-                return rank, kind, -status.restored, 0 if status.restored == FINAL else seats[node_id].disk
-            if node_id not in self._running or placed.term < min(self._last.term, seats[node_id].joined):
+                return rank, kind, -status.restored, 0 if status.restored == FINAL else records[node_id].disk
+            if node_id not in self._running or placed.term < min(self._last.term, records[node_id].joined):
                 # Journals differ by the writes that were in flight, so all but one are compared.
                 # A clock that is ahead has expired entries early, which the others must not drop too.
                 status = self._present[node_id]
                 flaws = status.progress.has_failing_disk, status.uncertain_ms, status.restored == INCOMPLETE
-                return rank, _Standing.RESTARTED, *flaws, seats[node_id].disk
-            return rank, _Standing.REJOINED if seats[node_id].joined == self._term else _Standing.UNBROKEN
+                return rank, _Standing.RESTARTED, *flaws, records[node_id].disk
+            return rank, _Standing.REJOINED if records[node_id].joined == self._term else _Standing.UNBROKEN
 
         order = sorted(set(map(standing, placed.ranks)))
         ranks = {each: order.index(standing(each)) for each in placed.ranks}
@@ -570,7 +574,7 @@ class _Succession:
         last = self._last
 
         def processes(each: Configuration) -> dict[str, int]:
-            return {node_id: seat.process for node_id, seat in each.seats.items()}
+            return {node_id: record.process for node_id, record in each.records.items()}
 
         served = {
             each: (placed.disks, placed.holders)
@@ -597,7 +601,7 @@ class _Succession:
             for each in reports
         ):
             return next_
-        seats, target = next_.seats, next_.target
+        records, target = next_.records, next_.target
         live = {
             each: replace(placed, ranks=placed.ranks_after_hints) for each, placed in next_.placements.items()
         }
@@ -606,18 +610,18 @@ class _Succession:
         if any(placed.has_lost_keys() for placed in live.values()):
             next_ = replace(next_, lost_in=self._term)
         live = {
-            each: placed if placed.awaited(seats) else _placed_by(target, each, placed, seats)
+            each: placed if placed.awaited(records) else _placed_by(target, each, placed, records)
             for each, placed in live.items()
         }
         needed = {node_id for placed in live.values() for node_id in placed.disks}
-        seats = {node_id: seat for node_id, seat in seats.items() if node_id in needed}
-        return replace(next_, seats=seats, placements=live, is_moving=False, is_lagging=False)
+        records = {node_id: record for node_id, record in records.items() if node_id in needed}
+        return replace(next_, records=records, placements=live, is_moving=False, is_lagging=False)
 
     def _elected(
         self, guarantee: Guarantee, placed: Placement, quorum: Quorum, next_: Configuration
     ) -> Placement:
         """Records that the placement has its quorum in the new term, and chooses its next voters."""
-        voters, forks, previous = _voters(next_.seats), placed.forks, placed.voters[-1]
+        voters, forks, previous = _voters(next_.records), placed.forks, placed.voters[-1]
         unsaved = {(each, status.disk) for each, status in self._present.items() if not status.is_vote_saved}
         if guarantee is not Guarantee.VOLATILE:
             # A vote that cannot be cast would only raise the majority.
@@ -625,7 +629,7 @@ class _Succession:
         gone = sorted(
             voter
             for voter in self._counted(guarantee, previous)
-            if voter[0] not in next_.seats and voter[0] not in self._present
+            if voter[0] not in next_.records and voter[0] not in self._present
         )
         if guarantee is Guarantee.VOLATILE and quorum < Quorum.MAJORITY:
             voters = voters.union(gone)  # Otherwise one new node would make a majority of one of three.
@@ -655,8 +659,8 @@ class _Succession:
         )
 
 
-def _voters(seats: Mapping[str, Seat]) -> Voters:
-    return frozenset((node_id, seat.disk) for node_id, seat in seats.items())
+def _voters(records: Mapping[str, MemberRecord]) -> Voters:
+    return frozenset((node_id, record.disk) for node_id, record in records.items())
 
 
 def _may_have_own_writes(node_id: str, status: Status, winner: Configuration) -> bool:
@@ -695,11 +699,11 @@ def _has_incomplete_list(node_id: str, status: Status, winner: Placement) -> boo
 
 
 def _placed_by(
-    ring: tuple[RingMember, ...], guarantee: Guarantee, placed: Placement, seats: Mapping[str, Seat]
+    ring: tuple[RingMember, ...], guarantee: Guarantee, placed: Placement, records: Mapping[str, MemberRecord]
 ) -> Placement:
     """Returns the placement in which all owners in `ring` are up to date."""
     ranks = {place.node_id: 0 for place in ring}
-    disks = {node_id: seats[node_id].disk for node_id in ranks}
+    disks = {node_id: records[node_id].disk for node_id in ranks}
     copies = copies_in(shared_ring(ring), guarantee)
     holders = frozenset(() if guarantee is Guarantee.VOLATILE else disks.items())
     return replace(

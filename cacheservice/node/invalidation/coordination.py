@@ -73,7 +73,7 @@ class _Announcement:
 
     fences: list[Fence]
     processes: dict[str, int]
-    """The `Seat.process` of each node that was asked."""
+    """The `MemberRecord.process` of each node that was asked."""
     unreachable: list[str]
     open_until: int
     """The announcement expires on no node before this time."""
@@ -137,7 +137,7 @@ class Invalidations:
 
     def term_began(self, before: Configuration) -> None:
         current = self._ownership.configuration
-        self._shard.origins.term_began(
+        self._shard.source_versions.term_began(
             current.first_version,
             is_split=self._may_have_other_side(),
             has_new_member=not before.keeps_members_of(current),
@@ -388,7 +388,7 @@ class Invalidations:
         until = (self._clock.now_ms() + give_up_at) // 2
         while is_refused():
             current, left_ms = self._ownership.configuration, until - self._clock.now_ms()
-            excluded = current.seats.keys() - current.members
+            excluded = current.records.keys() - current.members
             if left_ms <= 0 or not any(map(self._peers.may_be_stalled, excluded)):
                 return False
             await self._agreement.changed(left_ms)
@@ -440,8 +440,8 @@ class Invalidations:
         """
 
         def is_awaited(node_id: str) -> bool:
-            seat = self._ownership.configuration.seats.get(node_id)
-            return seat is not None and (0 < seat.joined <= term or not self._ownership.is_serving())
+            record = self._ownership.configuration.records.get(node_id)
+            return record is not None and (0 < record.joined <= term or not self._ownership.is_serving())
 
         ask_again_at = self._clock.now_ms() + HEARTBEAT_MS
         while missing := sorted(filter(is_awaited, node_ids)):
@@ -461,7 +461,7 @@ class Invalidations:
         version = self._shard.version_above(above)
         if version <= above:
             raise NotReady(f"not invalidated: the clock of {self._node_id} is over ten years behind another")
-        self._shard.origins.announcements.add(fences, version, fence_within_ms)
+        self._shard.source_versions.announcements.add(fences, version, fence_within_ms)
         return version
 
     async def apply(self, fences: Sequence[Fence]) -> Applied:
@@ -541,8 +541,8 @@ class Invalidations:
     async def propagate(self, timeout_ms: int) -> None:
         """Sends fences to the nodes that lack them. Must be called often."""
         await self.sender.send_backlogs(timeout_ms)
-        self._shard.origins.announcements.prune()
-        self._shard.origins.is_split &= self._may_have_other_side()
+        self._shard.source_versions.announcements.prune()
+        self._shard.source_versions.is_split &= self._may_have_other_side()
         self.recently_dead()
 
     def _covered(self, fence: Fence) -> set[Guarantee]:

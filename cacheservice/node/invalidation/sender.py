@@ -71,15 +71,15 @@ class FenceSender:
         self._agreement = agreement
         self._on_gap = on_gap
         self._backlogs: dict[tuple[str, int], _Backlog] = {}
-        """By node id and `Seat.process`."""
+        """By node id and `MemberRecord.process`."""
         self._relayed = 0
         """`Fences.added` when a member was last lost."""
 
     def processes(self) -> dict[str, int]:
-        """Returns the other nodes that hold keys, each with its `Seat.process`, or 0 without a seat."""
-        seats = self._ownership.configuration.seats
-        others = self._peers.view.active.union(seats) - {self._peers.node_id}
-        return {node_id: seats[node_id].process if node_id in seats else 0 for node_id in sorted(others)}
+        """Returns the other nodes that hold keys, each with its `MemberRecord.process`, or else 0."""
+        records = self._ownership.configuration.records
+        others = self._peers.view.active.union(records) - {self._peers.node_id}
+        return {node_id: records[node_id].process if node_id in records else 0 for node_id in sorted(others)}
 
     def term_began(self, before: Configuration) -> None:
         """Makes the backlogs due. A lost member may have sent its latest fences to only some nodes."""
@@ -133,8 +133,8 @@ class FenceSender:
         backlog.extend(fences)
         if backlog.size > 2 * self._table.size + FENCES_PER_REQUEST * FENCE_BYTES:
             self._backlogs[peer] = _Backlog(self._table)
-            has_seat = peer[1] > 0
-            if has_seat and any(fence.version <= self._table.forgotten for fence in backlog.fences):
+            has_record = peer[1] > 0
+            if has_record and any(fence.version <= self._table.forgotten for fence in backlog.fences):
                 self._on_gap()
 
     async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:

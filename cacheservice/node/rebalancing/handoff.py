@@ -126,7 +126,7 @@ class Handoff:
             if before.is_stable and self._ownership.joined and not self._ownership.stale_below:
                 self.verified = current.handoff  # This node has missed no write.
             is_interrupted = before.is_moving and self._passes_done + self._position > 0
-            self._compares_first = is_interrupted or before.seats.keys() == current.seats.keys()
+            self._compares_first = is_interrupted or before.records.keys() == current.records.keys()
             self._passes_done = self._position = self.refused = 0
         else:  # Without it, terms that are shorter than a round would resend the same entries for ever.
             self._compares_first = True
@@ -202,7 +202,7 @@ class Handoff:
         failure: str = await resolve(self._shard.disk.finish_handoff(TIMEOUT_MS))
         current = self._ownership.configuration
         stays = current.is_in_target(self._node_id)
-        if failure and stays and len(current.seats) > 1 and len(current.placements) > 1:
+        if failure and stays and len(current.records) > 1 and len(current.placements) > 1:
             raise PeerUnreachable(self._node_id, failure, maybe_executed=False)
 
     def _check(self, term: int) -> None:

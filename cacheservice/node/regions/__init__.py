@@ -2,12 +2,12 @@
 
 A write passes these modules in turn:
 
-    outbox.recorder   makes its row on the primary, and adds it to the outbox
-    outbox.backups    keeps a copy of the row on each replica
-    sender, batch     take committed rows from the outbox, read their values, and call the other region
-    regions, parts    accept the call on any node there, and pass the rows to their primaries
-    arrival           decides conflicts, and changes the entries
-    custody           tells the replicas at the origin to drop their copies
+    outbox.recorder      makes its row on the primary, and adds it to the outbox
+    outbox.backups       keeps a copy of the row on each replica
+    sender, batch        take committed rows from the outbox, read their values, and call the other region
+    regions, parts       accept the call on any node there, and pass the rows to their primaries
+    arrival              decides conflicts, and changes the entries
+    outbox_replication   tells the replicas at the origin to drop their copies
 
 Tags, prefixes and gaps pass through `fences`. `comparison` and `warming` repair a gap.
 """

@@ -172,7 +172,7 @@ class Arrival:
         if packed is None or _is_malformed(packed):
             return None
         shard, key, entry, transit_ms = self._shard, row.name, unpack(packed), self._now - self._read_at
-        entry.version, entry.origin = shard.version_above(row.stamp), 0
+        entry.version, entry.source_version = shard.version_above(row.stamp), 0
         entry.created -= transit_ms
         if entry.expires:
             entry.expires = max(1, entry.expires - transit_ms)

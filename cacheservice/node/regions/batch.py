@@ -10,7 +10,7 @@ from cacheservice.node.region_messages import BATCH_BYTES, BATCH_ROWS
 from cacheservice.node.region_rows import TAG, VALUE, Row
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import Packed, origin_of, split_value, tags_of, unpack, version_of
+from cacheservice.store import Packed, source_version_of, split_value, tags_of, unpack, version_of
 
 MAX_ATTEMPTS: Final = 4
 """How often a value above BATCH_BYTES is sent. It may be too large for the receiver, or for a slow link."""
@@ -26,7 +26,9 @@ def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
 
 def may_leave(shard: Shard, key: str, packed: Packed) -> bool:
     """Whether no flush covers the entry. In another region it would get a version above that flush."""
-    return not (shard.fences.ramps and shard.fences.flushed_by(key, tags_of(packed), origin_of(packed)))
+    return not (
+        shard.fences.ramps and shard.fences.flushed_by(key, tags_of(packed), source_version_of(packed))
+    )
 
 
 class Batch:

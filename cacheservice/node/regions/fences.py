@@ -157,7 +157,7 @@ class RegionFences:
 
     async def _share(self, rows: list[Row], held_in: int, deadline: int) -> None:
         current = self._members.ownership.configuration
-        have_all_held = all(seat.joined <= held_in for seat in current.seats.values())
+        have_all_held = all(record.joined <= held_in for record in current.records.values())
         term = current.term if have_all_held and any(row.over_ms for row in rows) else held_in
         await self._broadcast(Action.SHARE, rows, term, deadline)
 

@@ -39,7 +39,7 @@ def _with_version(row: Row, version: int) -> Row:
     return Row(row.kind, row.name, row.stamp, row.written, row.path, version, row.serial, row.known)
 
 
-class Custody:
+class OutboxReplication:
     """The row of a key is on the key's holders, and any other row on all members."""
 
     def __init__(
@@ -101,7 +101,7 @@ class Custody:
         outbox.horizon = self._clock.now_ms()
         rows = self._strays + self._release_slots()
         for primary in self.backups.primaries():
-            is_same = current.seats.get(primary) == before.seats.get(primary)
+            is_same = current.records.get(primary) == before.records.get(primary)
             copies = self.backups.rows_of(primary)
             moved = [row for row in copies if not is_same or ownership.holders(row.name).primary != primary]
             rows += self.backups.take(primary, moved)

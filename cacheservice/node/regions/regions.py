@@ -35,7 +35,7 @@ from cacheservice.node.regions.comparison import Comparison, differs
 from cacheservice.node.regions.fences import RegionFences
 from cacheservice.node.regions.outbox.outbox import PENDING, UNNEEDED, Outbox, Peer
 from cacheservice.node.regions.outbox.recorder import Recorder
-from cacheservice.node.regions.outbox_replication import Custody
+from cacheservice.node.regions.outbox_replication import OutboxReplication
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
 from cacheservice.node.shard.shard import Shard
@@ -68,7 +68,7 @@ class Regions:
         invalidations: Invalidations,
         has_offers: Callable[[], bool],
     ) -> None:
-        """`has_offers` is passed to `Custody`."""
+        """`has_offers` is passed to `OutboxReplication`."""
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
@@ -84,10 +84,10 @@ class Regions:
         self.outbox = outbox = Outbox(config, clock)
         self._members = members = Members(node_id, ownership, transport, self.handle_member)
         links = {peer.name: Link(peer, region_transport, clock) for peer in outbox.peers}
-        self.custody = Custody(
+        self.outbox_replication = OutboxReplication(
             shard, clock, outbox, members, primary, config.backup_bytes, has_offers, agreement.reconsider
         )
-        self.recorder = Recorder(shard, clock, outbox, self.custody.backups)
+        self.recorder = Recorder(shard, clock, outbox, self.outbox_replication.backups)
         self._comparison = Comparison(shard, clock, outbox, members, links, invalidations, self._authority)
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
         self.fences = RegionFences(shard, clock, outbox, members, agreement, invalidations, warming.begin)
@@ -113,7 +113,7 @@ class Regions:
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.custody.run())
+            tasks.create_task(self.outbox_replication.run())
             tasks.create_task(self._comparison.run())
             tasks.create_task(self._warming.run())
             for sender in self._senders:
@@ -126,12 +126,12 @@ class Regions:
         is_first = self._ownership.joined > 0 and not self._has_joined
         self._has_joined |= is_first
         # Others become holders by a handoff or a restore. The founding term may never have been committed.
-        is_holder = current.volatile.is_present(self._members.node_id, current.seats)
+        is_holder = current.volatile.is_present(self._members.node_id, current.records)
         is_founder = is_first and is_holder and not (has_served or current.lost_in)
         has_disk = has_served or (self._agreement.recovered.restored > 0 and not is_founder)
         is_restored = is_first and has_disk and not self.was_empty
         is_new_handoff = self._ownership.joined > 0 and (is_restored or current.handoff != before.handoff)
-        is_lost = is_new_handoff and self.custody.has_lost_holders(is_restored=is_restored)
+        is_lost = is_new_handoff and self.outbox_replication.has_lost_holders(is_restored=is_restored)
         # Rows are known to be lost only if a link was behind. Mere doubt must not empty the other regions.
         has_stopped = is_restored and self._agreement.recovered.restored == FINAL
         behind = [peer for peer in self.outbox.peers if has_stopped or peer.name in current.unsent_to]
@@ -139,7 +139,7 @@ class Regions:
             self.outbox.lose(behind)
         elif is_lost and not before.is_moving:
             _log.warning("other regions may lack the changes that the lost nodes made in their last second")
-        self.custody.term_began(before)
+        self.outbox_replication.term_began(before)
         self.fences.repeat(repeated)
         if is_founder or is_lost:
             for peer in self.outbox.peers:
@@ -148,8 +148,8 @@ class Regions:
     @property
     def is_empty(self) -> bool:
         """Whether this node knows that it holds no change that another region lacks, even as a replica."""
-        has_rows = self.custody.backups.size or any(each.rows for each in self.status())
-        return (self._has_joined or self.was_empty) and not (has_rows or self.custody.has_backlog)
+        has_rows = self.outbox_replication.backups.size or any(each.rows for each in self.status())
+        return (self._has_joined or self.was_empty) and not (has_rows or self.outbox_replication.has_backlog)
 
     def unsent_to(self) -> frozenset[str]:
         """Returns the regions that have lacked a change of this node for UNSENT_MS.
@@ -204,12 +204,12 @@ class Regions:
             case Action.HOLD:
                 return Response([position for position, row in enumerate(rows) if not self._hold(row)])
             case Action.SHARE:
-                self.custody.accept(rows)
+                self.outbox_replication.accept(rows)
                 for row in rows:
                     if row.kind == GAP:
                         self._comparison.end(row)
             case Action.TRIM:
-                self.custody.backups.trim(sender, {row.name: row.serial for row in rows})
+                self.outbox_replication.backups.trim(sender, {row.name: row.serial for row in rows})
             case _:
                 refused = await self._execute_as_primary(request, timeout_ms)
                 return Response(refused, {self._agreement.process: self._clock.now_ms()})

@@ -39,7 +39,7 @@ from cacheservice.store import Entry, pack
 _log = logging.getLogger(__name__)
 
 NO_BASE = 1
-"""The origin of an offered edit that began without an entry. A plain write is offered with none."""
+"""The source version of an offered edit that began without an entry. A plain write has none."""
 
 
 class _Verdict(Enum):
@@ -144,9 +144,9 @@ class Reconciliation:
         if time is None:
             if state.version <= listed.base or not (listed.base or state.size):
                 return None  # No edit has changed anything.
-            entry.origin = listed.base or NO_BASE
+            entry.source_version = listed.base or NO_BASE
         elif self._is_volatile(key):
-            entry.created, entry.origin = min(entry.created, time), 0
+            entry.created, entry.source_version = min(entry.created, time), 0
         elif entry.absent:
             entry.created = time
         return Change.of(key, entry)
@@ -224,7 +224,7 @@ class Reconciliation:
             if theirs is None or guarantee is Guarantee.STRICT or (ours and ours.version == theirs.version):
                 continue
             is_fork = guarantee is Guarantee.VOLATILE and kind is not OfferKind.FOREIGN
-            is_plain = is_fork and kind is OfferKind.WRITES and not theirs.origin
+            is_plain = is_fork and kind is OfferKind.WRITES and not theirs.source_version
             if kind is OfferKind.FOREIGN:
                 verdict = self._judge_foreign(key, ours, theirs, discarded)
             elif kind is OfferKind.COPIES:
@@ -257,21 +257,21 @@ class Reconciliation:
         take = _Verdict.REMOVE if self._shard.namespaces.of(key).settle_ms else _Verdict.TAKE
         if ours is None:
             return take if self._may_add(key) else _Verdict.STAY_MISSING
-        if theirs.origin:
-            return take if theirs.origin == ours.version else _Verdict.KEEP
+        if theirs.source_version:
+            return take if theirs.source_version == ours.version else _Verdict.KEEP
         if take is _Verdict.REMOVE:
             return take
-        is_known = self._shard.origins.is_known(ours)
-        began_after_heal = is_known and (ours.origin or ours.version) >= self._ownership.first_version
-        if ours.origin == theirs.version or began_after_heal:
+        is_known = self._shard.source_versions.is_known(ours)
+        began_after_heal = is_known and (ours.source_version or ours.version) >= self._ownership.first_version
+        if ours.source_version == theirs.version or began_after_heal:
             return _Verdict.KEEP
         if _valid_at(theirs) > _valid_at(ours):
             return take
-        return _Verdict.KEEP if is_known and not ours.origin else _Verdict.REMOVE
+        return _Verdict.KEEP if is_known and not ours.source_version else _Verdict.REMOVE
 
     def _judge_copy(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
         """A counter or a lock that this minority has begun anew gives way to the majority's."""
-        if not self._forked.had_no_copy(key) or (ours is not None and ours.origin == theirs.version):
+        if not self._forked.had_no_copy(key) or (ours is not None and ours.source_version == theirs.version):
             return _Verdict.KEEP
         if self._forked.has_begun_anew(key):
             self._forked.keys[key].base = theirs.version
@@ -304,14 +304,14 @@ class Reconciliation:
         """Whether a fence covers the offered entry, or one that is forgotten may have."""
         fences, written = self._shard.fences, self._written(key, theirs)
         forgotten = fences.forgotten_for(key, theirs.tags)
-        is_next_version = ours is not None and theirs.origin == ours.version
+        is_next_version = ours is not None and theirs.source_version == ours.version
         if not is_fork or is_next_version or forgotten < self._ownership.configuration.listed_since:
             forgotten = 0  # The other side has applied that fence, or the entry here has survived it.
         return max(fences.above(key, theirs.tags), forgotten) >= written
 
     def _written(self, key: str, theirs: Entry) -> int:
         """Returns the version of the offered contents, to be compared with this side's fences."""
-        written = theirs.origin or theirs.version
+        written = theirs.source_version or theirs.version
         if self._is_volatile(key):  # The other side's clock may be ahead of this side's fences.
             age_ms = self._clock.now_ms() - _valid_at(theirs)
             written = min(written, max(1, self._clock.wall_ms() - age_ms) << LOGICAL_BITS)
@@ -321,7 +321,7 @@ class Reconciliation:
         shard = self._shard
         shard.block_restore(key)
         if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
-            shard.leases.settle(key, shard.next_version())
+            shard.leases.end_with(key, shard.next_version())
         return merging.state_of(shard, key)  # A replica may have an entry that was evicted here.
 
     def _replace(self, key: str, entry: Entry | None, is_fork: bool) -> Change:
@@ -330,10 +330,10 @@ class Reconciliation:
         if entry is not None and not entry.absent:
             written = self._written(key, entry)
             flush = shard.fences.flushed_by(key, entry.tags, written)
-            # Each of the other side's holders offers the entry. The origin shows that it has been taken.
-            entry.origin = entry.version if is_fork and entry.version < version else 0
-            if flush and not 0 < entry.origin < flush:
-                entry.origin = written  # It would escape the flush.
+            # Each of the other side's holders offers the entry. The source version marks it as taken.
+            entry.source_version = entry.version if is_fork and entry.version < version else 0
+            if flush and not 0 < entry.source_version < flush:
+                entry.source_version = written  # It would escape the flush.
             entry.version = version
             with suppress(ResourceExhausted):
                 stored = shard.put(key, version, pack(entry))

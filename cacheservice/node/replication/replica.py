@@ -17,7 +17,7 @@ from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import merging, transactions
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import origin_of
+from cacheservice.store import source_version_of
 
 LARGEST_OVERHEAD = 2_048
 """Upper estimate for an entry's key, tags and bookkeeping, in bytes; most take much less.
@@ -120,7 +120,7 @@ class Replica:
         """
         key, packed, ownership = change.key, change.packed, self._ownership
         is_durable = self._shard.namespaces.awaits_disk(key)
-        written = change.version if packed is None or is_durable else origin_of(packed)
+        written = change.version if packed is None or is_durable else source_version_of(packed)
         is_old = change.kind != WRITE or written < ownership.first_version
         if is_old and not (ownership.is_strict(key) or self._node_id in ownership.holders(key).in_sync):
             self._replicator.hints.add(key)

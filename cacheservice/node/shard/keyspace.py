@@ -69,8 +69,8 @@ class Keyspace:
         self.max_value_bytes = shard.max_value_bytes
         self.max_bytes = shard.max_response_bytes
         """Maximum size of the transaction's response and writes together."""
-        self.origin = 0
-        """The lowest origin of the entries that were read, from any of which a write may derive; or 0."""
+        self.source_version = 0
+        """The lowest source version of the entries that were read, as a write may derive from any; or 0."""
         self.staged: dict[str, Item] = {}
         self.replaced: list[str] = []
         """The keys that were set or deleted before they were read."""
@@ -270,8 +270,8 @@ class Keyspace:
         data = shard.compression.decompress(packed)
         start = value_start(data)
         head = unpack_head(data, start)
-        origin = head.origin or head.version
-        self.origin = min(self.origin or origin, origin)
+        source = head.source_version or head.version
+        self.source_version = min(self.source_version or source, source)
         if head.collection:
             return Item(self._kind_of(data, start), head, data, start, [(0, len(data))])
         return Item("value", head, data, start) if head.is_fresh(now) and not head.absent else _MISSING

@@ -223,7 +223,7 @@ class Leases:
             self._end(key)
         return True
 
-    def settle(self, key: str, version: int) -> None:
+    def end_with(self, key: str, version: int) -> None:
         """Ends the lease and forgets failures, because the key was written or removed.
 
         Waiting callers read it again. A `version` from before the lease is only a copy of the stale entry.

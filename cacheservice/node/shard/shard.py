@@ -22,7 +22,7 @@ from cacheservice.node.shard.leases import Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES
 from cacheservice.node.shard.settling import Settling
-from cacheservice.node.shard.source_versions import Origins
+from cacheservice.node.shard.source_versions import SourceVersions
 from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters
@@ -72,7 +72,7 @@ class Shard:
         """Decompresses stored entries. Version, times and tags can be read without it."""
         self.budgets = budgets or Budgets()
         self.fences = Fences(clock, self.budgets, namespaces)
-        self.origins = Origins(store, clock, self.fences, namespaces)
+        self.source_versions = SourceVersions(store, clock, self.fences, namespaces)
         self.running_sweeps: dict[Task[int], list[Fence]] = {}
         """The fences whose entries the store may still hold, by the task that removes them."""
         self.leases = Leases(clock, random, self.budgets)
@@ -227,7 +227,7 @@ class Shard:
         Entries that are already here must be removed by the caller.
         """
         is_new = self.version_clock.observe(fence.version) and self.fences.add(fence)
-        self.origins.announcements.arrived(fence)
+        self.source_versions.announcements.arrived(fence)
         if is_new and fence.kind not in FLUSHED_KINDS.values():  # Its window opened when the flush began.
             self.settling.invalidated(fence)
         if is_new:
@@ -304,7 +304,7 @@ class Shard:
         if self.tombstones.is_retaining:
             self.tombstones.written(key, version)
         if self.leases.may_exist:
-            self.leases.settle(key, version)
+            self.leases.end_with(key, version)
         self.disk.wrote(key, packed)
         self.changes.key_changed(key, version)
         return packed if stored is packed else compression.attach_dictionary(stored)
@@ -316,7 +316,7 @@ class Shard:
         self.settling.changed(key)
         self.disk.removed(key, version)
         if self.leases.may_exist:
-            self.leases.settle(key, version)
+            self.leases.end_with(key, version)
         self.changes.key_changed(key, version)
 
     def _stored_version(self, key: str) -> int:

@@ -1,14 +1,15 @@
 """Keeps a read-modify-write from carrying an entry's contents past an invalidation.
 
 A fence's version is chosen before the fence arrives. A touch or an edit in between gives old contents a
-higher version, so the new entry keeps the version of its source as its origin, and fences compare that.
+higher version, so the new entry keeps its *source version*, and fences compare that.
 That happens only while an announced fence covers the source. So a fence that arrives after its invalidation
 has failed spares the edits that were made since.
 
 A gradual flush needs no announcement. If an entry derives from a covered one although its own key's moment
-has passed, its origin is the flush's version, and it is removed at the end.
+has passed, its source version is the flush's version, and it is removed at the end.
 
-The other side of a partition announces nothing, so all edits of volatile keys get an origin during one.
+The other side of a partition announces nothing, so all edits of volatile keys get a source version
+during one.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.shard.namespaces import Guarantee, Namespaces
 from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, Fences, plain_kind, spares
-from cacheservice.store import Entry, PartitionedStore, Store, origin_of, tags_of
+from cacheservice.store import Entry, PartitionedStore, Store, source_version_of, tags_of
 
 JOIN_MS: Final = 5_000
 """How long after a node has joined it may turn out to come from the other side of a partition."""
@@ -72,7 +73,7 @@ class Announcements:
         elif not self._count:
             self._prefix_lengths.clear()
 
-    def cover(self, key: str, tags: tuple[str, ...], origin: int, now: int) -> bool:
+    def cover(self, key: str, tags: tuple[str, ...], source_version: int, now: int) -> bool:
         """Whether an invalidation in progress must remove such an entry."""
         if not self._count:
             return False
@@ -82,12 +83,12 @@ class Announcements:
             plain_kind(fence.kind) is kind and not spares(fence.kind, key, self._namespaces)
             for kind, pattern in names
             for fence, until in self._by_pattern.get(pattern, [])
-            if now < until and origin <= fence.version
+            if now < until and source_version <= fence.version
         )
 
 
-class Origins:
-    """Decides the `Entry.origin` of a primary's writes."""
+class SourceVersions:
+    """Decides the `Entry.source_version` of a primary's writes."""
 
     def __init__(
         self, store: Store | PartitionedStore, clock: Clock, fences: Fences, namespaces: Namespaces
@@ -115,12 +116,12 @@ class Origins:
         return self.is_split or now < self._joining_until
 
     def is_known(self, entry: Entry) -> bool:
-        """Whether a volatile entry has an origin if it derives from another."""
+        """Whether a volatile entry has a source version if it derives from another."""
         return self._records_all(self._clock.now_ms()) and entry.version >= self._since
 
     def inherit(self, key: str, entry: Entry, source: int, now: int) -> None:
-        """Sets the origin of a new entry. `source` is the lowest origin that its write has read, or 0."""
-        entry.origin = 0
+        """Sets the source version of a new entry. `source` is the lowest that its write has read, or 0."""
+        entry.source_version = 0
         flush = self._fences.flushed_by(key, entry.tags, source) if source else 0
         if source and (
             flush
@@ -131,14 +132,14 @@ class Origins:
             if flush:
                 is_due = self._fences.above(key, entry.tags) >= flush - 1
                 floor = min(floor, flush if is_due else flush - 1)
-            origin = max(source, floor)
-            entry.origin = origin if origin < entry.version else 0
+            source_version = max(source, floor)
+            entry.source_version = source_version if source_version < entry.version else 0
 
     def _above_past_fences(self, key: str, entry: Entry, now: int) -> int:
-        """Returns an origin that no past fence covers. A source with another key or tags may be older."""
+        """Returns a source version that no past fence covers. One with another key or tags may be older."""
         # Another node, or a disk, may still have fences that this node has dropped or never had.
         unknown = max(self._fences.forgotten_for(key, entry.tags), entry.version - _FENCE_VERSIONS)
         replaced = self._store.peek(key, now)
         if replaced is not None and tags_of(replaced) == entry.tags:
-            unknown = min(unknown, origin_of(replaced) - 1)  # It has survived them.
+            unknown = min(unknown, source_version_of(replaced) - 1)  # It has survived them.
         return max(unknown, self._fences.above(key, entry.tags)) + 1

@@ -16,7 +16,7 @@ from cacheservice.clock import Clock
 from cacheservice.keys import is_in_database_0
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces, RegionMode
-from cacheservice.store import origin_of, tags_of
+from cacheservice.store import source_version_of, tags_of
 
 TOMBSTONE_MS = 600_000
 """How long a deletion is remembered; longer than any replicated write can be in flight."""
@@ -222,7 +222,7 @@ def spares(kind: FenceKind, key: str, namespaces: Namespaces) -> bool:
 
 
 class Fence(NamedTuple):
-    """Invalidates all entries that the pattern covers and whose `origin_of` is not higher."""
+    """Invalidates all entries that the pattern covers and whose `source_version_of` is not higher."""
 
     kind: FenceKind
     pattern: str
@@ -327,7 +327,7 @@ class Fences:
         highest = 0
         for ramp in self.ramps:
             if self._matches(ramp.fence, key, tags) and _moment(ramp, key) <= self.ramped_until:
-                # The version itself is the origin of the entries that last until the end; see `Origins`.
+                # The entries that last until the end have this source version; see `SourceVersions`.
                 highest = max(highest, ramp.fence.version - 1)
         if not self._found:
             return highest
@@ -348,23 +348,23 @@ class Fences:
 
     def covers(self, key: str, packed: bytes) -> bool:
         """Whether the entry is invalid."""
-        return self.above(key, tags_of(packed)) >= origin_of(packed)
+        return self.above(key, tags_of(packed)) >= source_version_of(packed)
 
     def moment_of(self, key: str, packed: bytes) -> int | None:
         """Returns the time from which a ramp makes the entry invalid; None if none does."""
-        origin = origin_of(packed)
+        source = source_version_of(packed)
         earliest: int | None = None
         for ramp in self.ramps:
-            if origin < ramp.fence.version and self._matches(ramp.fence, key, tags_of(packed)):
+            if source < ramp.fence.version and self._matches(ramp.fence, key, tags_of(packed)):
                 moment = _moment(ramp, key)
                 earliest = moment if earliest is None else min(earliest, moment)
         return earliest
 
-    def flushed_by(self, key: str, tags: Sequence[str], origin: int) -> int:
+    def flushed_by(self, key: str, tags: Sequence[str], source: int) -> int:
         """Returns the lowest version of the flushes in progress that will remove such an entry, or 0."""
         lowest = 0
         for ramp in self.ramps:
-            if origin <= ramp.fence.version and self._matches(ramp.fence, key, tags):
+            if source <= ramp.fence.version and self._matches(ramp.fence, key, tags):
                 lowest = min(lowest or ramp.fence.version, ramp.fence.version)
         return lowest
 

@@ -139,7 +139,7 @@ def _commit(
 def _packed(shard: Shard, key: str, item: Item, version: int, keyspace: Keyspace) -> Packed:
     head = item.head
     head.version = version
-    shard.origins.inherit(key, head, keyspace.origin, keyspace.now)
+    shard.source_versions.inherit(key, head, keyspace.source_version, keyspace.now)
     if not head.collection:
         return Packed(pack(head) + item.data[item.start :])
     end = len(item.data) if item.kind else start_of(item.data, item.start)

@@ -57,8 +57,8 @@ from cacheservice.store import (
     Entry,
     Packed,
     is_collection,
-    origin_of,
     pack,
+    source_version_of,
     unpack,
     value_start,
     version_of,
@@ -212,7 +212,7 @@ def _set(shard: Shard, operation: Set, now: int) -> tuple[SetResult, Change | No
     if shard.settling.is_on and (operation.lease_token or not operation.exact_ttl):
         expiry.limit_to_window(shard, key, entry, operation.lease_token)
     if packed is not None and (operation.if_present or operation.if_version):
-        shard.origins.inherit(key, entry, origin_of(packed), now)
+        shard.source_versions.inherit(key, entry, source_version_of(packed), now)
     value = operation.value
     if operation.collection:
         entry.collection, value = True, NO_IDS + bytes(value)
@@ -256,9 +256,9 @@ def _touch(shard: Shard, operation: Touch, now: int) -> tuple[TouchResult, Chang
     expires, _, _ = expiry.expiry_times(shard, operation.key, operation.ttl_ms, 0, now)
     if entry.provisional:
         expires = min(expires or entry.expires, entry.expires)
-    source = _origin_in(entry)
+    source = _source_version_in(entry)
     entry.version, entry.expires = shard.version_clock.next(), expires
-    shard.origins.inherit(operation.key, entry, source, now)
+    shard.source_versions.inherit(operation.key, entry, source, now)
     if entry.collection:
         expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, shard.clock.wall_ms())
     return TouchResult(True, entry.version), _write(shard, operation.key, entry)
@@ -281,7 +281,7 @@ def _increment(shard: Shard, operation: Increment, now: int) -> tuple[IncrementR
         tags=tags,
         provisional=current is not None and current.provisional,
     )
-    shard.origins.inherit(operation.key, entry, _origin_in(current), now)
+    shard.source_versions.inherit(operation.key, entry, _source_version_in(current), now)
     return IncrementResult(total, entry.version), _write(shard, operation.key, entry)
 
 
@@ -296,7 +296,7 @@ def _rate_limit(shard: Shard, operation: RateLimit, now: int) -> tuple[RateLimit
         return result, None
     result.version = shard.version_clock.next()
     entry = Entry(bucket.value, result.version, now, now + bucket.ttl_ms)
-    shard.origins.inherit(key, entry, _origin_in(current), now)
+    shard.source_versions.inherit(key, entry, _source_version_in(current), now)
     return result, _write(shard, key, entry)
 
 
@@ -324,5 +324,5 @@ def _write(shard: Shard, key: str, entry: Entry, value: Value = b"") -> Change:
     return Change(key, entry.version, shard.put(key, entry.version, packed))
 
 
-def _origin_in(entry: Entry | None) -> int:
-    return 0 if entry is None else entry.origin or entry.version
+def _source_version_in(entry: Entry | None) -> int:
+    return 0 if entry is None else entry.source_version or entry.version

@@ -11,10 +11,10 @@ from cacheservice.node.cluster.configuration import (
     Configuration,
     Flush,
     Lifeline,
+    MemberRecord,
     Message,
     Placement,
     Progress,
-    Seat,
     Status,
     Step,
     Vote,
@@ -139,7 +139,9 @@ def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
         listed_since=configuration.listed_since,
         unsent_to=sorted(configuration.unsent_to),
         first_version=configuration.first_version,
-        seats={node_id: pb.Seat(**seat._asdict()) for node_id, seat in configuration.seats.items()},
+        records={
+            node_id: pb.MemberRecord(**record._asdict()) for node_id, record in configuration.records.items()
+        },
         target=map(_place_to_proto, configuration.target),
         placements={
             int(each): _placement_to_proto(placed) for each, placed in configuration.placements.items()
@@ -157,8 +159,8 @@ def _configuration(message: pb.Configuration) -> Configuration:
         message.term,
         message.first_version,
         {
-            node_id: Seat(seat.process, seat.disk, seat.joined, seat.is_unsaved)
-            for node_id, seat in sorted(message.seats.items())
+            node_id: MemberRecord(record.process, record.disk, record.joined, record.is_unsaved)
+            for node_id, record in sorted(message.records.items())
         },
         _ring(message.target),
         {each: _placement(message.placements[each]) for each in Guarantee if each in message.placements},

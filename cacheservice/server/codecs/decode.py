@@ -300,8 +300,10 @@ def replica(entry: peer_pb2.ReplicaEntry, bounds: Bounds) -> None:
     sent = entry.collection if is_collection else entry
     check_value(memoryview(sent.value)[MAX_IDS_BYTES:] if is_collection else sent.value, bounds)
     _replica_version(sent.version)
-    if entry.origin >= sent.version:
-        raise InvalidArgument.of("origin", f"below the version, {sent.version}", str(entry.origin))
+    if entry.source_version >= sent.version:
+        raise InvalidArgument.of(
+            "source_version", f"below the version, {sent.version}", str(entry.source_version)
+        )
     if is_collection and entry.collection.HasField("patch"):
         _patch(entry.collection.patch)
     for field in ("ttl_ms", "stale_ms", "stale_if_error_ms", "load_ms", "age_ms"):

@@ -258,8 +258,8 @@ def _fill_entry(message: peer_pb2.ReplicaEntry, change: Change, now: int) -> Non
         message.absent, message.load_ms = entry.absent, entry.load_ms
     if entry.provisional:
         message.provisional = True
-    if entry.origin:
-        message.origin = entry.origin
+    if entry.source_version:
+        message.source_version = entry.source_version
     if entry.created < now:
         message.age_ms = now - entry.created
     if entry.tags:
@@ -300,7 +300,7 @@ def _entry_from_proto(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
         stale_if_error_ms=replica.stale_if_error_ms,
         absent=replica.absent,
         provisional=replica.provisional,
-        origin=replica.origin,
+        source_version=replica.source_version,
         collection=is_collection,
     )
     change = Change.of(replica.key, entry)

@@ -274,7 +274,7 @@ class Gossip:
         """Announces that this node is ready to own keys."""
         await self._announce(Enter())
 
-    def settled(self) -> None:
+    def balanced(self) -> None:
         """Announces that this node has received the entries that it owns, unless it has done so before."""
         if self._core.local.phase is Phase.WARMING:
             self._handle(Serve())

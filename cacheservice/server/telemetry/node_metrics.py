@@ -413,7 +413,7 @@ class NodeMetrics:
             "cacheservice.handoff.pending",
             "",
             "1 while a handoff is in progress, or a node is excluded or catching up, otherwise 0.",
-            int(not node.is_settled),
+            int(not node.is_balanced),
         )
         series.counter(
             "cacheservice.handoff.sent",

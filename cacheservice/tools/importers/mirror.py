@@ -333,7 +333,7 @@ class Mirror:
             if len(self._pending) <= MAX_PENDING:
                 self._has_room.set()
             try:
-                self._pending.settle(deferred=await self._copy(keys, with_large=False))
+                self._pending.complete(deferred=await self._copy(keys, with_large=False))
                 if self._stream_finished or not self._large_copies_paused:
                     await self._copy_large_collection()
             except ImportStopped:
@@ -348,7 +348,7 @@ class Mirror:
             loop = asyncio.get_running_loop()
             began = loop.time()
             await self._copy(keys, with_large=True)
-            self._pending.settle()
+            self._pending.complete()
             self._large_copies_paused = True
             loop.call_later(loop.time() - began, self._resume_large_copies)
 
@@ -460,7 +460,7 @@ class PendingKeys:
             queue.clear()
         return {key: pending.has_value for key, pending in self._taken.items()}
 
-    def settle(self, deferred: Iterable[bytes] = ()) -> None:
+    def complete(self, deferred: Iterable[bytes] = ()) -> None:
         """Marks the keys in flight as copied, except that `deferred` keys move to the deferred queue."""
         later = set(deferred)
         for key, pending in self._taken.items() if later else ():

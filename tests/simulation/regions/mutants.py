@@ -13,7 +13,7 @@ from cacheservice.node.regions.batch import Batch
 from cacheservice.node.regions.outbox.backups import Backups
 from cacheservice.node.regions.outbox.outbox import UNNEEDED, Outbox
 from cacheservice.node.regions.outbox.recorder import Recorder
-from cacheservice.node.regions.outbox_replication import Custody
+from cacheservice.node.regions.outbox_replication import OutboxReplication
 from cacheservice.node.regions.warming import Warming
 
 
@@ -40,10 +40,10 @@ MUTANTS = {
     "gaps-refuse-values": Mutant(Outbox, "compared_at", UNNEEDED, "overflow"),
     "gaps-are-compared": Mutant(regions, "differs", False, "overflow"),
     "replicas-keep-rows": Mutant(Backups, "record", None, "kill"),
-    "rows-are-handed-on": Mutant(Custody, "_adopt", None, "ring"),
-    "lost-rows-are-a-gap": Mutant(Custody, "has_lost_holders", False, "lost-holders"),
-    "one-death-is-no-gap": Mutant(Custody, "has_lost_holders", True, "kill"),
-    "adopted-rows-are-applied": Mutant(Custody, "_is_undone", False, "deposed"),
+    "rows-are-handed-on": Mutant(OutboxReplication, "_adopt", None, "ring"),
+    "lost-rows-are-a-gap": Mutant(OutboxReplication, "has_lost_holders", False, "lost-holders"),
+    "one-death-is-no-gap": Mutant(OutboxReplication, "has_lost_holders", True, "kill"),
+    "adopted-rows-are-applied": Mutant(OutboxReplication, "_is_undone", False, "deposed"),
     "halves-send-no-values": Mutant(Authority, "may_send_values", True, "halves"),
     "leases-are-outwaited": Mutant(Authority, "term_began", None, "paused"),
     "warming": Mutant(Warming, "begin", None, "warming"),

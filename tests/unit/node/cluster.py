@@ -133,7 +133,7 @@ class Cluster:
         """Waits until all running nodes are members, and hold exactly the keys that they own."""
         await self.until(
             lambda: all(
-                node.is_settled
+                node.is_balanced
                 and node.ownership.is_serving()
                 and node.ownership.configuration.members == self.nodes.keys()
                 and node.progress().is_caught_up

@@ -214,7 +214,7 @@ async def test_a_write_is_acknowledged_when_it_is_on_the_disk() -> None:
     await asyncio.sleep(0)
     assert journal.sync_requested.is_set()
     assert not written.future.done()
-    journal.take().settle()
+    journal.take().complete()
     assert (await later(written)).replicas == [1, 1]
     assert isinstance((await later(removed))[0], DeleteResult)
     assert [type(answer) for answer in await later(counted)] == [IncrementResult]
@@ -237,7 +237,7 @@ async def test_a_disk_that_is_left_behind_is_waited_for_in_any_case() -> None:
     value = bytes(MAX_PENDING_BYTES // 4)
     done = [node.primary.set_many([(f"seen:{number}", value, 0, 0)], TIMEOUT_MS) for number in range(4)]
     assert [isinstance(each, Deferred) for each in done] == [False, False, False, True]
-    journal.take().settle("full")
+    journal.take().complete("full")
     last = done[-1]
     assert last is not None
     assert (await resolve(last)).errors == {}
@@ -252,7 +252,7 @@ async def test_writes_that_a_full_disk_could_not_take_are_errors_and_others_are_
     assert written is not None
     assert removed is not None
     assert answered is not None
-    journal.take().settle("no space left")
+    journal.take().complete("no space left")
     writes = await resolve(written)
     assert list(writes.errors) == [1]
     assert "written, but not to the disk of n1: no space left" in str(writes.errors[1])
@@ -267,7 +267,7 @@ async def test_what_was_written_but_not_to_the_disk_is_not_to_be_repeated_blindl
     some = (Increment("cart:1"), Set("cart:2", b"v", if_absent=True), Touch("cart:2"))
     answered = node.coordinator.execute(some, TIMEOUT_MS)
     assert answered is not None
-    journal.take().settle("no space left")
+    journal.take().complete("no space left")
     answers = await resolve(answered)
     assert [type(answer) for answer in answers] == [OutcomeUnknown, OutcomeUnknown, NotOnDisk]
     assert "written, but not to the disk of n1: no space left" in str(answers[0])
@@ -277,7 +277,7 @@ async def test_while_the_disk_fails_nothing_changes_that_has_to_be_on_it() -> No
     node, journal = await with_journal(ManualClock())
     held = node.coordinator.execute([Set(name, b"1") for name in ("cart:1", "page:1", "seen:1")], TIMEOUT_MS)
     assert held is not None
-    journal.take().settle()
+    journal.take().complete()
     await resolve(held)
     journal.failure = "no space left"
     for operation in (Set("cart:1", b"2"), Delete("cart:1"), Increment("cart:1"), Touch("cart:1")):
@@ -305,7 +305,7 @@ async def test_a_node_journals_nothing_that_may_build_on_a_lost_transaction() ->
     records = journal.take()
     assert not records.entries
     assert not records.dropped
-    records.settle()  # The disk has recovered meanwhile.
+    records.complete()  # The disk has recovered meanwhile.
     assert await resolve(replicated) == [NOT_DURABLE, 7, NOT_DURABLE]
     assert await resolve(handed_off) == [NOT_DURABLE] * 3
 
@@ -326,7 +326,7 @@ async def test_a_copy_counts_once_it_is_on_the_disk() -> None:
     known = node.replica.versions(keys, "n2", node.ownership.term, are_used=False, timeout_ms=TIMEOUT_MS)
     assert isinstance(taken, Deferred)
     assert isinstance(known, Deferred)
-    journal.take().settle("full")
+    journal.take().complete("full")
     assert await later(taken) == await later(known) == [7, NOT_DURABLE]
     assert node.replica.versions(
         ["page:1"], "n2", node.ownership.term, are_used=False, timeout_ms=TIMEOUT_MS

@@ -97,7 +97,7 @@ async def test_keys_without_a_holder_are_reported(cluster: Cluster) -> None:
     cluster.crash("n1")
     cluster.crash("n2")
     cluster.gossip()
-    await cluster.until(lambda: len(ownership.configuration.seats) == 2)
+    await cluster.until(lambda: len(ownership.configuration.records) == 2)
     assert ownership.configuration.missing_holders() == {"n1", "n2"}
 
 

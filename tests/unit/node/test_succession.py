@@ -256,7 +256,7 @@ def test_the_last_node_keeps_all_seats_although_it_has_left_during_its_proposal(
     nodes.update("bc", place=None, is_leaving=True)
     nodes.elect("bc", dead="a")
     nodes.update("b", is_leaving=False)
-    assert nodes.elect("b", dead="ac", stopped="ac").seats.keys() == set("abc")
+    assert nodes.elect("b", dead="ac", stopped="ac").records.keys() == set("abc")
 
 
 def test_a_cut_link_excludes_one_end_and_never_the_other_in_turn() -> None:

@@ -253,7 +253,7 @@ class History:
         }
         if not serving:
             return
-        catches_up &= serving == configuration.seats.keys()
+        catches_up &= serving == configuration.records.keys()
         hands_off = catches_up and configuration.is_moving and not configuration.is_lagging
         for key, holders in holders_in(configuration):
             if holders.is_merging and serving == configuration.members:
@@ -282,7 +282,7 @@ class History:
 
 
 def has_left(name: str, status: Status) -> bool:
-    return status.is_leaving and status.vote.is_committed and name not in status.vote.accepted.seats
+    return status.is_leaving and status.vote.is_committed and name not in status.vote.accepted.records
 
 
 def holders_in(configuration: Configuration) -> Iterator[tuple[Key, Holders]]:

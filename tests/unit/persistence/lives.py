@@ -64,7 +64,7 @@ async def life(
     snapshots = Snapshots(persistence_config(settings), clock, workers, booted)
     try:
         await snapshots.restore(node, lambda: [Member(name, "127.0.0.1:1")])
-        snapshots.settled()
+        snapshots.balanced()
         yield Life(node, snapshots)
     finally:
         await snapshots.close()

@@ -168,7 +168,7 @@ async def test_an_absence_is_written_again_only_after_a_write_or_a_failure(machi
             for needs_sync, failure in ((True, "no space left"), (True, ""), (False, "")):
                 merging.confirmation(shard, "key")
                 assert shard.disk.journal.needs_sync(["key"]) == needs_sync
-                shard.disk.journal.take().settle(failure)
+                shard.disk.journal.take().complete(failure)
                 await process.flush()
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Configuration, Seat, Vote
+from cacheservice.node.cluster.configuration import Configuration, MemberRecord, Vote
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.shard import merging, writing
@@ -120,16 +120,16 @@ async def stop_all(node: Life) -> None:
     await node.snapshots.write_final(node.node, 0)
 
 
-@pytest.mark.parametrize(("joining", "expected"), [({}, KEYS), ({"n2": Seat(2, 2, 7)}, [])])
+@pytest.mark.parametrize(("joining", "expected"), [({}, KEYS), ({"n2": MemberRecord(2, 2, 7)}, [])])
 async def test_a_vote_keeps_a_stop_orderly_unless_a_node_joins(
-    data: Path, joining: dict[str, Seat], expected: list[str]
+    data: Path, joining: dict[str, MemberRecord], expected: list[str]
 ) -> None:
     async with life(data, journal="none") as node:
         storage = node.snapshots.vote_storage(lambda vote: repr(vote).encode(), lambda _: Vote())
         assert storage is not None
         await stop_all(node)
-        seats = {**node.node.ownership.configuration.seats, **joining}
-        assert await storage.save(Vote(7, Configuration(7, seats=seats)))
+        records = {**node.node.ownership.configuration.records, **joining}
+        assert await storage.save(Vote(7, Configuration(7, records=records)))
     (data / "n1" / "intents").unlink()
     assert await restored(data, "none") == expected
 

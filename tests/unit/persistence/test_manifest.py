@@ -95,5 +95,5 @@ async def test_a_confirmation_waits_for_records_that_are_being_written(tmp_path:
         journal.removed("key", 9)
         records = journal.take()
         assert journal.needs_sync(["key"])
-        records.settle()
+        records.complete()
         assert not journal.needs_sync(["key"])

@@ -294,10 +294,10 @@ async def test_a_node_that_went_before_the_others_does_not_bring_back_what_they_
         async with AsyncExitStack() as first:
             going = await started(first, data_dir=tmp_path, seeds=(address_of(staying),), drain_seconds=60)
             await until(
-                lambda: all(len(each._node.ownership.configuration.seats) == 2 for each in (going, staying))
+                lambda: all(len(each._node.ownership.configuration.records) == 2 for each in (going, staying))
             )
             await fill(going, client)
-        await until(lambda: len(staying._node.ownership.configuration.seats) == 1)
+        await until(lambda: len(staying._node.ownership.configuration.records) == 1)
         await client.set(KEYS[0], b"brief", ttl=0.001)
         await until(lambda: not staying._node.shard.holds(KEYS[0]))
     async with AsyncExitStack() as stack:
@@ -332,7 +332,7 @@ async def test_a_change_of_the_cluster_does_not_cost_a_stopping_node_its_last_sn
         await fill(server, client)
         stopping = asyncio.create_task(server._snapshots.write_final(server._node, 0))
         await asyncio.sleep(0)
-        server._snapshots.settled()
+        server._snapshots.balanced()
         await stopping
 
     await use(tmp_path, stop_with_others)

@@ -198,7 +198,7 @@ class Outbox:
         return tuple([peer.name for peer in self.peers if UNNEEDED < slot.acked_at[peer.index] < PENDING])
 
     def share(self, slot: Slot) -> None:
-        """Marks the slot for `Custody`, which copies it to the other nodes that must hold it."""
+        """Marks the slot for `OutboxReplication`, which copies it to the other nodes that must hold it."""
         self.unshared[slot] = None
         self.changed.set()
 

@@ -66,7 +66,7 @@ class PendingRecords:
     def has(self, key: str) -> bool:
         return key in self.entries or key in self.removals or key in self.dropped
 
-    def settle(self, failure: str = "") -> None:
+    def complete(self, failure: str = "") -> None:
         """Wakes the waiting writes. `failure` is empty if the records are durable, or else the reason."""
         self.is_durable = not failure
         if self.on_disk is not None and not self.on_disk.done():
@@ -179,7 +179,7 @@ class Journal:
             self.sync_requested.set()
 
     def take(self) -> PendingRecords:
-        """Removes and returns the pending records. The caller must write them and call their `settle`."""
+        """Removes and returns the pending records. The caller must write them and call their `complete`."""
         if self.failure or not self._writing.is_durable:
             self._missed.clear()
         records, self._pending = self._pending, PendingRecords()
@@ -274,7 +274,7 @@ class _DurabilityWait:
         if self._waits is not None:
             self._waits.begin(DISK)
         self._timer = loop.call_later(
-            timeout_ms / 1_000, self._disk_settled, f"no answer within {timeout_ms:,} ms"
+            timeout_ms / 1_000, self._end_disk_wait, f"no answer within {timeout_ms:,} ms"
         )
         on_disk.add_done_callback(self._on_sync)
         if isinstance(done, Deferred):
@@ -285,9 +285,9 @@ class _DurabilityWait:
         return self._on_failure(result, self._failure) if self._failure else result
 
     def _on_sync(self, on_disk: asyncio.Future[str]) -> None:
-        self._disk_settled("the node stops" if on_disk.cancelled() else on_disk.result())
+        self._end_disk_wait("the node stops" if on_disk.cancelled() else on_disk.result())
 
-    def _disk_settled(self, failure: str) -> None:
+    def _end_disk_wait(self, failure: str) -> None:
         if not self._waits_for_disk:
             return
         self._waits_for_disk = False

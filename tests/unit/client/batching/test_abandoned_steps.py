@@ -114,7 +114,9 @@ async def test_nobody_waits_for_a_load_whose_last_step_is_cancelled(
     if fails:
         await give_up(cache, lambda client: client.read_through.abort(loads, None))
     else:
-        await give_up(cache, lambda client: client.read_through.settle(loads, {"k": b"v"}, CachingOptions()))
+        await give_up(
+            cache, lambda client: client.read_through.complete(loads, {"k": b"v"}, CachingOptions())
+        )
     assert await asyncio.to_thread(cache.get_or_load, "k", lambda _: b"v", wait=20) == b"v"
 
 

@@ -62,7 +62,7 @@ class NaiveNode:
             case "operations":
                 for operation in request.operations.operations:
                     response.operations.results.append(self.do_one(operation))
-        assert batch.settle(response) == ([], [])
+        assert batch.complete(response) == ([], [])
 
     def do_one(self, operation: pb.KeyOperation) -> pb.KeyResult:
         """Reads, touches, which a value shows here, or adds to what is no number at first."""

@@ -115,7 +115,7 @@ async def test_who_asks_for_a_hot_key_at_the_same_time_shares_a_row() -> None:
     assert (type(alone), alone.keys, type(batch), batch.keys) == (ReadBatch, ["a"], HotReadBatch, ["a", "b"])
     assert request_of(batch).get.read_preference == pb.READ_PREFERENCE_NEAREST
     assert request_of(alone).get.read_preference == pb.READ_PREFERENCE_UNSPECIFIED
-    assert batch.settle(found({"a": b"1"}, "a", "b")) == ([], [])
+    assert batch.complete(found({"a": b"1"}, "a", "b")) == ([], [])
     assert [future.result() for future in futures] == [b"1", None, b"1", b"1", None]
     assert not plain.done()
     assert [batch.receiver.callers(row) for row in range(2)] == [3, 2]
@@ -130,7 +130,7 @@ async def test_who_gives_up_leaves_the_others_their_row() -> None:
     assert not batch.receiver.is_done
     response = found({"a": b"1"}, "a", "b")
     response.errors.add(index=1).status.code = 3
-    batch.settle(response)
+    batch.complete(response)
     assert second.result() == b"1"
     assert isinstance(other.exception(), CacheServiceError)
     alone = waiting.read_hot("a")

@@ -40,7 +40,7 @@ async def test_one_of_those_who_share_a_row_gets_the_lease() -> None:
     [batch] = taken(waiting)
     assert batch.keys == ["a", "b"]
     assert not batch.receiver.is_done
-    assert batch.settle(answer(b"token", b"")) == ([], [])
+    assert batch.complete(answer(b"token", b"")) == ([], [])
     assert [future.result().token for future in others] == [b"token", b""]
     assert [future.result().is_pending for future in (*others, other)] == [False, True, True]
     assert returns.leases == []
@@ -50,7 +50,7 @@ async def test_all_but_the_one_with_the_lease_read_what_is_there() -> None:
     waiting = pending()
     futures = [waiting.read_leased("a") for _ in range(3)]
     [batch] = taken(waiting)
-    batch.settle(answer(b"token", outcome=pb.GET_OUTCOME_STALE))
+    batch.complete(answer(b"token", outcome=pb.GET_OUTCOME_STALE))
     assert [future.result() for future in futures] == [
         LeasedRead(b"old", is_servable=True, token=token) for token in (b"token", b"", b"")
     ]
@@ -108,6 +108,6 @@ async def test_who_gets_an_error_for_some_of_many_keys_has_the_leases_of_the_oth
     assert returns.leases == []
     future, batches = many(returns, "a", "b")
     for batch, token in zip(batches, (b"1", b""), strict=True):
-        batch.settle(answer(token))
+        batch.complete(answer(token))
     assert [found.token for found in future.result().values()] == [b"1", b""]
     assert returns.leases == []

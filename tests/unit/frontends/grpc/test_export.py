@@ -107,7 +107,7 @@ async def test_each_node_exports_its_own_entries(options: dict[str, Any]) -> Non
         first = await started(stack, node_id="n1")
         nodes = [first._node, (await started(stack, node_id="n2", seeds=address_of(first)))._node]
         await until(
-            lambda: all(node.is_settled and len(node.ownership.configuration.members) == 2 for node in nodes)
+            lambda: all(node.is_balanced and len(node.ownership.configuration.members) == 2 for node in nodes)
         )
         assert sorted(await asyncio.to_thread(export, address_of(first))) == sorted(values.items())
         for node in nodes:

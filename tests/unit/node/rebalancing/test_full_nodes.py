@@ -54,7 +54,7 @@ async def test_the_hit_ratio_survives_a_rolling_update_under_load() -> None:
         for _ in range(20):
             await read()
         node = cluster.add(name)
-        await read_until(lambda: node.is_settled)
+        await read_until(lambda: node.is_balanced)
 
     await cluster.execute("n1", *(Set(key, VALUE) for key in reversed(weights)))
     for _ in range(4 * KEYS // BATCH):

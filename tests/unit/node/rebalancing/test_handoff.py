@@ -69,7 +69,7 @@ async def test_the_handoff_ends_although_terms_are_shorter_than_its_rounds() -> 
     cluster = await filled("n1", size=MAX_BATCH_BYTES // 2, rate=4 * MAX_BATCH_BYTES)
     giver, taker = cluster.nodes["n1"], cluster.add("n2")
     async with asyncio.timeout(120):
-        while not taker.is_settled:
+        while not taker.is_balanced:
             await asyncio.sleep(1.5)
             giver.agreement.end_term(giver.ownership.term, "n2")
     await check_placement(cluster)

@@ -286,4 +286,4 @@ async def test_an_invalidation_without_a_quorum_announces_nothing(
     monkeypatch.setattr(Configuration, "has_quorum", lambda *_: False)
     with pytest.raises(NoOwnerReachable):
         await node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
-    assert not node.shard.origins.announcements.cover(KEY, ("t",), 1, node.now_ms())
+    assert not node.shard.source_versions.announcements.cover(KEY, ("t",), 1, node.now_ms())

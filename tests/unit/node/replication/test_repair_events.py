@@ -20,7 +20,7 @@ async def test_a_repaired_entry_can_be_cached_again(cluster: Cluster, watched: s
         written = await cluster.write("n2", key, b"new")
         if is_dead:
             cluster.gossip()
-            await cluster.until(lambda: cluster.nodes["n2"].is_settled)
+            await cluster.until(lambda: cluster.nodes["n2"].is_balanced)
         await cluster.heal()
         # A late hint has the entry sent to a replica that already holds it.
         cluster.nodes["n1"].hinted_handoff.take_over([key])
