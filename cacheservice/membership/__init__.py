@@ -2,7 +2,7 @@
 
 from cacheservice.membership.config import MembershipConfig
 from cacheservice.membership.core import Membership
-from cacheservice.membership.member import OLDEST_PROTOCOL, PROTOCOL, Member, Phase, State
+from cacheservice.membership.member import OLDEST_PROTOCOL, PROTOCOL, Member, Phase, State, is_compatible
 
 __all__ = [
     "OLDEST_PROTOCOL",
@@ -12,4 +12,5 @@ __all__ = [
     "MembershipConfig",
     "Phase",
     "State",
+    "is_compatible",
 ]

@@ -27,13 +27,18 @@ class Phase(IntEnum):
     """Hands off its entries to other nodes, and still serves requests."""
 
 
-PROTOCOL = 3
+PROTOCOL = 4
 """Version of the protocol between nodes. Raise it with every change that other nodes must know about.
 
 During a rolling update, nodes may use only features that all members support.
 """
-OLDEST_PROTOCOL = 3
+OLDEST_PROTOCOL = 4
 """Lowest protocol of nodes that this version works with."""
+
+
+def is_compatible(protocol: int, oldest_protocol: int) -> bool:
+    """Whether this version works with a node that has the given PROTOCOL and OLDEST_PROTOCOL."""
+    return protocol >= OLDEST_PROTOCOL and oldest_protocol <= PROTOCOL
 
 
 @dataclass(frozen=True, slots=True)

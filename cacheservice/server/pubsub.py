@@ -196,7 +196,7 @@ class PubSub:
                 self._wakeups.discard(wakeup)
         raise NotReady("this node is about to stop")
 
-    def handle_peer_request(self, request: peer_pb2.TopicsRequest) -> peer_pb2.TopicsResponse:
+    def handle_peer_request(self, request: peer_pb2.TopicsRequest, sender: str) -> peer_pb2.TopicsResponse:
         """Handles another node's request to publish, subscribe, deliver or hand back topics. Never waits."""
         response = peer_pb2.TopicsResponse()
         primary = self.topics.primary
@@ -211,7 +211,7 @@ class PubSub:
                 if session.interests:  # Without any, the session is only renewed.
                     decode.batch_size("interests", session.interests)
                 refused = primary.subscribe(
-                    request.header.from_node, session.number, codec.interests(session), is_new=session.is_new
+                    sender, session.number, codec.interests(session), is_new=session.is_new
                 )
                 response.is_unknown = refused is None
                 response.refused.extend(refused or ())

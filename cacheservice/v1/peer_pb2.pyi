@@ -90,6 +90,7 @@ class PeerServiceExchangeRequest(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    HEADER_FIELD_NUMBER: _builtins.int
     FORWARD_FIELD_NUMBER: _builtins.int
     REPLICATE_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
@@ -120,6 +121,10 @@ class PeerServiceExchangeRequest(_message.Message):
     """
     deadline_ms: _builtins.int
     """As in ExchangeRequest. Applies to `forward` and `owned`."""
+    @_builtins.property
+    def header(self) -> Global___PeerHeader:
+        """The sender and the intended receiver. It is checked before the request is looked at."""
+
     @_builtins.property
     def forward(self) -> Global___ForwardRequest:
         """Forwards operations to their presumed owner. It forwards keys that it does not own while hops_left allows,
@@ -196,6 +201,7 @@ class PeerServiceExchangeRequest(_message.Message):
         *,
         request_id: _builtins.int = ...,
         timeout_ms: _builtins.int = ...,
+        header: Global___PeerHeader | None = ...,
         forward: Global___ForwardRequest | None = ...,
         replicate: Global___ReplicateRequest | None = ...,
         held: Global___HeldRequest | None = ...,
@@ -215,9 +221,9 @@ class PeerServiceExchangeRequest(_message.Message):
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "export", b"export", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "export", b"export", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "export", b"export", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "export", b"export", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -350,6 +356,8 @@ class PeerHeader(_message.Message):
     TO_NODE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    OLDEST_PROTOCOL_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The sender's and, as the sender believes, the receiver's cluster."""
     from_node: _builtins.str
@@ -360,6 +368,10 @@ class PeerHeader(_message.Message):
     """The sender's ring epoch."""
     caller: _builtins.str
     """The application for which the sender forwards reads, if it is known by name. For statistics."""
+    protocol: _builtins.int
+    """The sender's Member.protocol."""
+    oldest_protocol: _builtins.int
+    """As in GossipRequest."""
     def __init__(
         self,
         *,
@@ -368,10 +380,12 @@ class PeerHeader(_message.Message):
         to_node: _builtins.str = ...,
         ring_epoch: _builtins.int = ...,
         caller: _builtins.str = ...,
+        protocol: _builtins.int = ...,
+        oldest_protocol: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "cluster_id", b"cluster_id", "from_node", b"from_node", "ring_epoch", b"ring_epoch", "to_node", b"to_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "cluster_id", b"cluster_id", "from_node", b"from_node", "oldest_protocol", b"oldest_protocol", "protocol", b"protocol", "ring_epoch", b"ring_epoch", "to_node", b"to_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -657,17 +671,12 @@ class ForwardRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     HOPS_LEFT_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
     REQUEST_IDS_FIELD_NUMBER: _builtins.int
     RETRY_WINDOWS_MS_FIELD_NUMBER: _builtins.int
     hops_left: _builtins.int
     """How many more times the operations may be passed on."""
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """The operations, at most 10,000; those of one key are executed in order."""
@@ -683,15 +692,14 @@ class ForwardRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         hops_left: _builtins.int = ...,
         operations: _abc.Iterable[Global___Operation] | None = ...,
         request_ids: _abc.Iterable[_builtins.int] | None = ...,
         retry_windows_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -727,12 +735,7 @@ class OwnedRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     BATCH_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def batch(self) -> _cache_pb2.ExchangeRequest:
         """The batch: `get` without a lease, or `set`."""
@@ -740,12 +743,11 @@ class OwnedRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         batch: _cache_pb2.ExchangeRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1087,12 +1089,7 @@ class ReplicateRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def copies(self) -> Global___Copies:
         """The copies, at most 10,000."""
@@ -1100,12 +1097,11 @@ class ReplicateRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         copies: Global___Copies | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1144,15 +1140,10 @@ class HeldRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     ARE_USED_FIELD_NUMBER: _builtins.int
     are_used: _builtins.bool
     """True: the keys are being read on the sender, so the receiver counts its replicas as used for eviction."""
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 10,000."""
@@ -1160,13 +1151,12 @@ class HeldRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         keys: _abc.Iterable[_builtins.str] | None = ...,
         are_used: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["are_used", b"are_used", "header", b"header", "keys", b"keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["are_used", b"are_used", "keys", b"keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1202,7 +1192,6 @@ class HandOverRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     IF_ROOM_FIELD_NUMBER: _builtins.int
     SENDER_ENTRIES_FIELD_NUMBER: _builtins.int
@@ -1211,24 +1200,19 @@ class HandOverRequest(_message.Message):
     sender_entries: _builtins.int
     """The sender's number of entries, for which the receiver prepares its store; 0 if unknown."""
     @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
-    @_builtins.property
     def copies(self) -> Global___Copies:
         """At most 10,000."""
 
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         copies: Global___Copies | None = ...,
         if_room: _builtins.bool = ...,
         sender_entries: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header", "if_room", b"if_room", "sender_entries", b"sender_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "if_room", b"if_room", "sender_entries", b"sender_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1264,7 +1248,6 @@ class AgreeRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     BALLOT_FIELD_NUMBER: _builtins.int
     PARTICIPANTS_FIELD_NUMBER: _builtins.int
@@ -1277,10 +1260,6 @@ class AgreeRequest(_message.Message):
     is_poll: _builtins.bool
     """True if the sender asks all nodes for their statuses, and will propose a term if one is due."""
     @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
-    @_builtins.property
     def participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `ballot`: the nodes that are asked to promise."""
 
@@ -1291,16 +1270,15 @@ class AgreeRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         term: _builtins.int = ...,
         ballot: _builtins.int = ...,
         participants: _abc.Iterable[_builtins.str] | None = ...,
         proposal: _configuration_pb2.Configuration | None = ...,
         is_poll: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "proposal", b"proposal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot", b"ballot", "header", b"header", "is_poll", b"is_poll", "participants", b"participants", "proposal", b"proposal", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot", b"ballot", "is_poll", b"is_poll", "participants", b"participants", "proposal", b"proposal", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1312,12 +1290,7 @@ class HintsRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 10,000."""
@@ -1325,12 +1298,11 @@ class HintsRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         keys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keys", b"keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1342,7 +1314,6 @@ class OfferRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     ADDS_FIELD_NUMBER: _builtins.int
     ARE_COPIES_FIELD_NUMBER: _builtins.int
@@ -1351,24 +1322,19 @@ class OfferRequest(_message.Message):
     are_copies: _builtins.bool
     """True: they are not writes, but entries of which the receiver's side may have had no copy."""
     @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
-    @_builtins.property
     def copies(self) -> Global___Copies:
         """At most 10,000. A negative entry stands for a deletion. One with an origin is an edit of that version."""
 
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         copies: Global___Copies | None = ...,
         adds: _builtins.bool = ...,
         are_copies: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds", b"adds", "are_copies", b"are_copies", "copies", b"copies", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds", b"adds", "are_copies", b"are_copies", "copies", b"copies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1380,7 +1346,6 @@ class ReadingRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     ABOVE_FIELD_NUMBER: _builtins.int
     FENCE_WITHIN_MS_FIELD_NUMBER: _builtins.int
     FENCES_FIELD_NUMBER: _builtins.int
@@ -1391,24 +1356,19 @@ class ReadingRequest(_message.Message):
     at most ten minutes.
     """
     @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
-    @_builtins.property
     def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
         """The fences that may follow, without versions; at most 10,000."""
 
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         above: _builtins.int = ...,
         fence_within_ms: _builtins.int = ...,
         fences: _abc.Iterable[Global___Fence] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "fence_within_ms", b"fence_within_ms", "fences", b"fences", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "fence_within_ms", b"fence_within_ms", "fences", b"fences"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1490,12 +1450,7 @@ class InvalidateRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     FENCES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
         """At most 10,000."""
@@ -1503,12 +1458,11 @@ class InvalidateRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         fences: _abc.Iterable[Global___Fence] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fences", b"fences", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fences", b"fences"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1550,12 +1504,7 @@ class ExportNodeRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def request(self) -> _cache_pb2.ExportRequest:
         """Which page. Its page_token is never empty."""
@@ -1563,12 +1512,11 @@ class ExportNodeRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         request: _cache_pb2.ExportRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "request", b"request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1626,7 +1574,6 @@ class ScanNodeRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     SCAN_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
@@ -1635,24 +1582,19 @@ class ScanNodeRequest(_message.Message):
     position: _builtins.int
     """With a term: where the page begins in the receiver's store. next_page_token is then a position in decimal."""
     @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
-    @_builtins.property
     def scan(self) -> _cache_pb2.ScanRequest:
         """Which page. It has a page_token unless there is a term."""
 
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         scan: _cache_pb2.ScanRequest | None = ...,
         term: _builtins.int = ...,
         position: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "scan", b"scan"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["scan", b"scan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "position", b"position", "scan", b"scan", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "scan", b"scan", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1960,7 +1902,6 @@ class TopicsRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     PUBLISH_FIELD_NUMBER: _builtins.int
     SUBSCRIBE_FIELD_NUMBER: _builtins.int
     DELIVER_FIELD_NUMBER: _builtins.int
@@ -1968,10 +1909,6 @@ class TopicsRequest(_message.Message):
     LIST_PREFIX_FIELD_NUMBER: _builtins.int
     list_prefix: _builtins.str
     """Asks for the topics and patterns with this prefix that have subscribers on the receiver. Idempotent."""
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def publish(self) -> Global___ForwardedMessages:
         """Messages for topics that the receiver owns. Not idempotent."""
@@ -1995,16 +1932,15 @@ class TopicsRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         publish: Global___ForwardedMessages | None = ...,
         subscribe: Global___TopicSession | None = ...,
         deliver: Global___TopicDeliveries | None = ...,
         hand_back: Global___TopicPositions | None = ...,
         list_prefix: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "header", b"header", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "header", b"header", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back", "list_prefix"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -2323,12 +2259,7 @@ class MemberRegionRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def header(self) -> Global___PeerHeader:
-        """The sender and the intended receiver."""
-
     @_builtins.property
     def request(self) -> Global___RegionRequest:
         """The request."""
@@ -2336,12 +2267,11 @@ class MemberRegionRequest(_message.Message):
     def __init__(
         self,
         *,
-        header: Global___PeerHeader | None = ...,
         request: Global___RegionRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "request", b"request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "request", b"request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,7 +27,8 @@ if _version_not_supported:
 
 class PeerServiceStub(object):
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
-    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
+    not fit the sender's rejects it with reason PROTOCOL_MISMATCH.
     """
 
     def __init__(self, channel):
@@ -55,7 +56,8 @@ class PeerServiceStub(object):
 
 class PeerServiceServicer(object):
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
-    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
+    not fit the sender's rejects it with reason PROTOCOL_MISMATCH.
     """
 
     def Exchange(self, request_iterator, context):
@@ -113,7 +115,8 @@ def add_PeerServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class PeerService(object):
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
-    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
+    not fit the sender's rejects it with reason PROTOCOL_MISMATCH.
     """
 
     @staticmethod

@@ -28,7 +28,8 @@ GRPC_VERSION: str
 
 class PeerServiceStub:
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
-    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
+    not fit the sender's rejects it with reason PROTOCOL_MISMATCH.
     """
 
     @_typing.overload
@@ -53,7 +54,8 @@ class PeerServiceStub:
 @_typing.type_check_only
 class PeerServiceAsyncStub(PeerServiceStub):
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
-    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
+    not fit the sender's rejects it with reason PROTOCOL_MISMATCH.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -74,7 +76,8 @@ class PeerServiceAsyncStub(PeerServiceStub):
 
 class PeerServiceServicer(metaclass=_abc_1.ABCMeta):
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
-    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH.
+    rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
+    not fit the sender's rejects it with reason PROTOCOL_MISMATCH.
     """
 
     @_abc_1.abstractmethod

@@ -9,6 +9,7 @@ from pathlib import Path
 from cacheservice.certificates import Tls
 from cacheservice.client import SyncClient
 from cacheservice.errors import CacheServiceError
+from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT, BatchGetRequest
@@ -16,7 +17,6 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.peer_pb2 import (
     AgreeRequest,
     HeldRequest,
-    PeerHeader,
     PeerServiceExchangeRequest,
     PeerServiceExchangeResponse,
 )
@@ -61,8 +61,8 @@ def wait_settled(nodes: Sequence[NodeProcess]) -> None:
     cluster_id = nodes[0].topology().cluster_id
 
     def settled_term(node: NodeProcess) -> int:
-        header = PeerHeader(cluster_id=cluster_id, to_node=node.node_id)
-        request = PeerServiceExchangeRequest(agree=AgreeRequest(header=header))
+        header = PeerHeaders(cluster_id, "").to(node.node_id)
+        request = PeerServiceExchangeRequest(header=header, agree=AgreeRequest())
         with node.channel() as channel:
             vote = next(
                 PeerServiceStub(channel).Exchange(iter([request]), timeout=DEADLINE_SECONDS)
@@ -87,7 +87,8 @@ def member_address(node: NodeProcess, member_id: str) -> str:
 def stored_versions(node: NodeProcess, keys: Sequence[str]) -> dict[str, int]:
     """Returns the version of each key that has an entry or a tombstone in the node's own store."""
     topology = node.topology()
-    header = PeerHeader(cluster_id=topology.cluster_id, to_node=node.node_id, ring_epoch=topology.ring_epoch)
+    header = PeerHeaders(topology.cluster_id, "").to(node.node_id)
+    header.ring_epoch = topology.ring_epoch
     response = PeerServiceExchangeResponse()
 
     def exchange(request: PeerServiceExchangeRequest) -> PeerServiceExchangeResponse:
@@ -96,10 +97,10 @@ def stored_versions(node: NodeProcess, keys: Sequence[str]) -> dict[str, int]:
     def responds() -> bool:
         """The node refuses requests of other terms, and all requests between two terms."""
         nonlocal response
-        vote = exchange(PeerServiceExchangeRequest(agree=AgreeRequest(header=header))).agree.vote
+        vote = exchange(PeerServiceExchangeRequest(header=header, agree=AgreeRequest())).agree.vote
         if vote.is_committed:  # Otherwise the request would tell the node that the term is committed.
-            held = HeldRequest(header=header, keys=keys)
-            response = exchange(PeerServiceExchangeRequest(held=held, term=vote.accepted.term))
+            held = HeldRequest(keys=keys)
+            response = exchange(PeerServiceExchangeRequest(header=header, held=held, term=vote.accepted.term))
         return response.HasField("held")
 
     with node.channel() as channel:

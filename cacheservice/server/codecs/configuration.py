@@ -30,9 +30,8 @@ MAX_TOKENS = 1 << 24
 """Maximum number of virtual nodes in a ring."""
 
 
-def message_to_proto(header: peer_pb2.PeerHeader, message: Message) -> peer_pb2.AgreeRequest:
+def message_to_proto(message: Message) -> peer_pb2.AgreeRequest:
     return peer_pb2.AgreeRequest(
-        header=header,
         term=message.term,
         ballot=message.ballot,
         is_poll=message.is_poll,

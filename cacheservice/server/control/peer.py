@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any
 
 from cacheservice.clock import Clock
-from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import (
@@ -23,7 +22,7 @@ from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import configuration, decode, regions, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
-from cacheservice.server.control.peer_exchange import PeerExchange
+from cacheservice.server.control.peer_exchange import Call, PeerExchange
 from cacheservice.server.export import ClusterExport
 from cacheservice.server.gateway import Gateway
 from cacheservice.server.notifier import Notifier
@@ -45,7 +44,7 @@ class PeerServicer:
         gateway: Gateway,
         cluster_scan: ClusterScan,
         exports: ClusterExport,
-        topics: Callable[[peer_pb2.TopicsRequest], peer_pb2.TopicsResponse],
+        topics: Callable[[peer_pb2.TopicsRequest, str], peer_pb2.TopicsResponse],
         access: Access,
         budget: MemoryBudget,
         observe: Callable[[Any], Callable[[Any, Any], MaybePending]],
@@ -59,16 +58,24 @@ class PeerServicer:
         self._exports = exports
         self._node = node
         self._gossip = gossip
-        handlers = {
-            "agree": self._agree,
-            "export": self._export,
-            "invalidate": self._invalidate,
-            "offer": self._offer,
-            "regions": self._regions,
-            "scan": self._scan,
+        self._exchange = exchange = PeerExchange(node, gossip, clock, settings, bounds, gateway, topics)
+        exchange.calls = {
+            "forward": Call(exchange.forward, expires=True),
+            "owned": Call(exchange.owned, expires=True),
+            "topics": Call(exchange.topics, expires=True),
+            "scan": Call(exchange.in_task(self._scan), expires=True),
+            "export": Call(exchange.in_task(self._export), expires=True),
+            "replicate": Call(exchange.replicate),
+            "held": Call(exchange.held),
+            "hand_over": Call(exchange.hand_over),
+            "hints": Call(exchange.hints),
+            "reading": Call(exchange.reading),
+            "invalidate": Call(exchange.in_task(self._invalidate)),
+            "offer": Call(exchange.in_task(self._offer)),
+            "agree": Call(exchange.in_task(self._agree)),
+            "regions": Call(exchange.in_task(self._regions)),
         }
-        self.requests = PeerExchange(node, gossip, clock, settings, bounds, gateway, handlers, topics)
-        self._begin = observe(self.requests.begin)
+        self._begin = observe(exchange.begin)
         self._lifelines = Notifier()
         node.agreement.on_vote = self._lifelines.changed
 
@@ -77,18 +84,14 @@ class PeerServicer:
         self._lifelines.close()
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
-        decompressor = self.requests.decompressor()
-        access, has_rules = self._access, self._access.is_limited
-
-        def begin(request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
-            if has_rules and (kind := request.WhichOneof("request")):
-                try:
-                    access.check_sender(context, getattr(request, kind).header.from_node)
-                except CacheServiceError as error:
-                    return self.requests.error_response(request, error)
-            return self._begin(request, decompressor)
-
-        return Pipeline(begin, shed=self.requests.shed, on_slow=self._on_slow, budget=self._budget)
+        access, exchange, begin = self._access, self._exchange, self._begin
+        stream = exchange.open_stream(partial(access.check_sender, context) if access.is_limited else None)
+        return Pipeline(
+            lambda request: begin(request, stream),
+            shed=exchange.shed,
+            on_slow=self._on_slow,
+            budget=self._budget,
+        )
 
     async def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:
         self._access.check_sender(context, request.sender.node_id)
@@ -98,8 +101,7 @@ class PeerServicer:
 
     async def Lifeline(self, request: peer_pb2.LifelineRequest, context: Context) -> None:
         observer, agreement = request.header.from_node, self._node.agreement
-        self._access.check_sender(context, observer)
-        self.requests.check_recipient(request.header)
+        self._exchange.check(request.header, partial(self._access.check_sender, context))
 
         async def send(has_gone_on: bool) -> None:
             response = peer_pb2.LifelineResponse(
@@ -112,39 +114,36 @@ class PeerServicer:
         await send(current())
 
     async def _agree(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        self.requests.check(request.agree.header)
         message = configuration.message_from_proto(request.agree)
-        status = await self._node.agreement.handle(request.agree.header.from_node, message)
+        status = await self._node.agreement.handle(request.header.from_node, message)
         return _Response(agree=configuration.status_to_proto(status))
 
     async def _offer(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         offer = request.offer
-        self.requests.check(offer.header)
         decode.batch_size("copies", range(replication.size_of(offer.copies)))
         # Ages decide between two writes, so an offer must not become younger by arriving late.
         left_ms = remaining_ms(request.timeout_ms, request.deadline_ms) or 0
         sent_at = self._node.now_ms() - max(0, request.timeout_ms - left_ms)
-        changes = replication.from_proto(offer.copies, sent_at, self.requests.replica_bounds)
+        changes = replication.from_proto(offer.copies, sent_at, self._exchange.replica_bounds)
         kind = OfferKind.FOREIGN if offer.adds else OfferKind.COPIES if offer.are_copies else OfferKind.WRITES
         await self._node.accept_offers(list(filter(None, changes)), kind=kind, timeout_ms=left_ms)
         return _Response()
 
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        self.requests.check(request.invalidate.header)
         decode.batch_size("fences", request.invalidate.fences)
         fences = list(map(peer_codec.fence_from_proto, request.invalidate.fences))
         applied = await self._node.invalidations.apply(fences)
         return _Response(invalidate=peer_pb2.InvalidateResponse(**applied._asdict()))
 
     async def _regions(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        node, sent = self._node, request.regions
-        self.requests.check(sent.header)
-        asked = regions.request_from_proto(sent.request, node.now_ms(), self.requests.replica_bounds)
-        response = await node.handle_regions(sent.header.from_node, asked, request.term, request.timeout_ms)
+        node, sent = self._node, request.regions.request
+        asked = regions.request_from_proto(sent, node.now_ms(), self._exchange.replica_bounds)
+        response = await node.handle_regions(
+            request.header.from_node, asked, request.term, request.timeout_ms
+        )
         return _Response(regions=regions.response_to_proto(response, node.now_ms()))
 
     async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        self.requests.check(request.scan.header)
         scan, scans = request.scan, self._cluster_scan
         if scan.term:
             return _Response(
@@ -153,5 +152,4 @@ class PeerServicer:
         return _Response(scan=await scans.local_page(scan.scan))
 
     async def _export(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        self.requests.check(request.export.header)
         return _Response(export=(await self._exports.local_page(request.export.request)).message())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from asyncio import create_task
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,8 +17,10 @@ from cacheservice.errors import (
     DeadlineExceeded,
     InvalidArgument,
     NodeIdMismatch,
+    ProtocolMismatch,
     WrongOwner,
 )
+from cacheservice.membership import PROTOCOL, is_compatible
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
@@ -44,15 +46,38 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import to_status
 
-_EXPIRING = frozenset(("export", "forward", "owned", "scan", "topics"))
-"""Kinds of requests that are of no use to anybody after their timeout."""
-
+_Request = peer_pb2.PeerServiceExchangeRequest
 _Response = peer_pb2.PeerServiceExchangeResponse
-AsyncHandler = Callable[[peer_pb2.PeerServiceExchangeRequest], Coroutine[Any, Any, _Response]]
+_Header = peer_pb2.PeerHeader
+CheckSender = Callable[[str], None]
+"""Raises PermissionDenied unless the caller's certificate is for the given node id."""
+
+
+class IncomingStream:
+    """What the requests of one stream share. `check_sender` is None without an access file."""
+
+    def __init__(self, check_sender: CheckSender | None, decompressor: ReplicaDecompressor) -> None:
+        self.check_sender = check_sender
+        self.decompressor = decompressor
+
+
+Handler = Callable[[_Request, _Header, IncomingStream], MaybePending]
+"""Starts a request whose header has been checked."""
+
+
+class Call:
+    """A row in the table of calls. With `expires`, a request is of no use to anybody after its timeout."""
+
+    def __init__(self, handler: Handler, *, expires: bool = False) -> None:
+        self.handler = handler
+        self.expires = expires
 
 
 class PeerExchange:
-    """Handles the requests of other nodes. `async_handlers` serve the request kinds that need a task."""
+    """Checks the header of each request of another node, and passes the request to its handler in `calls`.
+
+    The handlers that need no task are here, because this module is compiled.
+    """
 
     def __init__(
         self,
@@ -62,9 +87,10 @@ class PeerExchange:
         settings: Settings,
         bounds: Bounds,
         gateway: Gateway,
-        async_handlers: Mapping[str, AsyncHandler],
-        topics: Callable[[peer_pb2.TopicsRequest], peer_pb2.TopicsResponse],
+        topics: Callable[[peer_pb2.TopicsRequest, str], peer_pb2.TopicsResponse],
     ) -> None:
+        self.calls: dict[str, Call] = {}
+        """The table of calls, by their field in the envelope."""
         self._node = node
         self._ownership: Ownership = node.ownership
         self._replica: Replica = node.replica
@@ -73,7 +99,6 @@ class PeerExchange:
         self._gateway = gateway
         self._primary: Primary = node.primary
         self._coordinator: Coordinator = node.coordinator
-        self._async_handlers = async_handlers
         self._topics = topics
         self._cluster_id = settings.cluster_id
         self._node_id = settings.node_id
@@ -86,79 +111,71 @@ class PeerExchange:
         self._dictionaries = LRUCache[tuple[int, str, int], Dictionary](MAX_DICTIONARIES)
         """Recently received compression dictionaries, shared between streams."""
 
-    def decompressor(self) -> ReplicaDecompressor:
-        """Returns the decompression state for a new stream, to be passed to `begin`."""
+    def open_stream(self, check_sender: CheckSender | None) -> IncomingStream:
+        """Returns the state of a new stream, to be passed to `begin`."""
         max_bytes = self._max_response_bytes + PEER_SLACK
-        return ReplicaDecompressor(self._dictionaries, self.replica_bounds.max_value_bytes, max_bytes)
+        decompressor = ReplicaDecompressor(self._dictionaries, self.replica_bounds.max_value_bytes, max_bytes)
+        return IncomingStream(check_sender, decompressor)
 
-    def begin(
-        self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
-    ) -> MaybePending:
+    def begin(self, request: _Request, stream: IncomingStream) -> MaybePending:
         try:
-            match request.WhichOneof("request"):
-                case "replicate":
-                    return self._replicate(request, decompressor)
-                case "owned":
-                    return self._begin_owned(request)
-                case "held":
-                    return self._held(request)
-                case "hand_over":
-                    return self._hand_over(request, decompressor)
-                case "hints":
-                    response = self._hints(request)
-                case "reading":
-                    response = _Response(reading=self._reading(request.reading))
-                case "forward":
-                    return self._begin_forward(request)
-                case "topics":
-                    self.check(request.topics.header)
-                    if request.topics.HasField("publish"):
-                        _time_left(request, request.timeout_ms)  # Refuses late messages.
-                    response = _Response(topics=self._topics(request.topics))
-                case "agree" | "export" | "invalidate" | "offer" | "regions" | "scan" as kind:
-                    deferred = Deferred[_Response](create_task(self._async_handlers[kind](request)))
-                    return self._respond(request, deferred, lambda response: response)
-                case _:
-                    raise InvalidArgument.of("request", "present", "none")
+            header = request.header
+            self.check(header, stream.check_sender)
+            if header.ring_epoch != self._ownership.ring_epoch():
+                self._gossip.peer_differs(header.from_node)
+            call = self.calls.get(request.WhichOneof("request") or "")
+            if call is None:
+                raise InvalidArgument.of("request", "present", "none")
+            return call.handler(request, header, stream)
         except CacheServiceError as error:
-            return self.error_response(request, error.without_traceback())
+            return self._error_response(request, error.without_traceback())
         except Exception:
-            return self.error_response(request, internal_error())
-        return self._serialize(request, response)
+            return self._error_response(request, internal_error())
 
-    def shed(
-        self, request: peer_pb2.PeerServiceExchangeRequest, waited: float, _expected: float
-    ) -> bytes | None:
+    def shed(self, request: _Request, waited: float, _expected: float) -> bytes | None:
         """Refuses a request whose timeout has passed in the queue, after `waited` seconds.
 
         Otherwise deducts the wait from the timeout. Replicated writes have no deadline within their term.
         """
         waited_ms = int(waited * 1_000)
-        if not waited_ms or request.WhichOneof("request") not in _EXPIRING:
+        call = self.calls.get(request.WhichOneof("request") or "") if waited_ms else None
+        if call is None or not call.expires:
             return None
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         if waited_ms >= timeout_ms:
-            return self.error_response(request, DeadlineExceeded("the caller's deadline has passed"))
+            return self._error_response(request, DeadlineExceeded("the caller's deadline has passed"))
         request.timeout_ms = timeout_ms - waited_ms
         return None
 
-    def check(self, header: peer_pb2.PeerHeader) -> None:
-        """Refuses a request meant for another cluster or node, and gossips with a peer whose ring differs."""
-        self.check_recipient(header)
-        if header.ring_epoch != self._ownership.ring_epoch():
-            self._gossip.peer_differs(header.from_node)
+    def check(self, header: _Header, check_sender: CheckSender | None) -> None:
+        """Refuses a request of another protocol, of a false sender, or for another cluster or node.
 
-    def check_recipient(self, header: peer_pb2.PeerHeader) -> None:
-        """Refuses a request meant for another cluster or node."""
+        The protocol comes first, because the other fields may mean nothing in another one.
+        """
+        if header.protocol != PROTOCOL and not is_compatible(header.protocol, header.oldest_protocol):
+            theirs = f"protocol {header.protocol}" if header.protocol else "older protocol"
+            raise ProtocolMismatch(
+                f"the sender's {theirs} and this node's protocol {PROTOCOL} are too far apart"
+            )
+        if check_sender is not None:
+            check_sender(header.from_node)
         if header.cluster_id != self._cluster_id:
             raise ClusterIdMismatch.of(self._cluster_id, header.cluster_id)
         if header.to_node != self._node_id:
             raise NodeIdMismatch.of(self._node_id, header.to_node)
 
-    def _begin_owned(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
+    def in_task(self, handler: Callable[[_Request], Coroutine[Any, Any, _Response]]) -> Handler:
+        """Returns a handler that runs a coroutine function in a task of its own."""
+
+        def begin(request: _Request, _header: _Header, _stream: IncomingStream) -> MaybePending:
+            deferred = Deferred[_Response](create_task(handler(request)))
+            return self._respond(request, deferred, lambda response: response)
+
+        return begin
+
+    def owned(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
         """Executes forwarded columns, or responds with WrongOwner unless this node is their primary."""
-        header, batch = request.owned.header, request.owned.batch
-        self.check(header)
+        batch = request.owned.batch
         timeout_ms = self._gateway.admit_forwarded(header.caller, request.timeout_ms or None)
         result: MaybeDeferred[Reads | Writes | None]
         match batch.WhichOneof("batch"):
@@ -176,11 +193,10 @@ class PeerExchange:
                 raise InvalidArgument.of("batch", "a get or a set", "neither")
         return self._respond(request, result, _columns_response)
 
-    def _begin_forward(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
+    def forward(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
         """Executes forwarded operations. They are forwarded once more if another node is the primary."""
         forward = request.forward
-        header, operations = forward.header, forward.operations
-        self.check(header)
+        operations = forward.operations
         timeout_ms = self._gateway.admit_forwarded(header.caller, request.timeout_ms or None)
         decode.batch_size("operations", operations)
         batch = decode.Decoded(
@@ -193,81 +209,70 @@ class PeerExchange:
         )
         return self._respond(request, done, partial(_forward_response, batch))
 
-    def _respond(
-        self,
-        request: peer_pb2.PeerServiceExchangeRequest,
-        result: MaybeDeferred[Any],
-        to_response: Callable[[Any], _Response],
-    ) -> MaybePending:
-        if not isinstance(result, Deferred):
-            return self._serialize(request, to_response(result))
-        return pending_response(
-            result,
-            lambda done: self._serialize(request, to_response(done)),
-            partial(self.error_response, request),
-        )
-
-    def _replicate(
-        self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
-    ) -> MaybePending:
-        replicate = request.replicate
-        header, copies = replicate.header, replicate.copies
-        self.check(header)
+    def replicate(self, request: _Request, header: _Header, stream: IncomingStream) -> MaybePending:
+        copies = request.replicate.copies
         timeout_ms = request.timeout_ms or self._default_timeout_ms
-        changes = self._changes(request, copies, decompressor)
+        changes = self._changes(request, copies, stream.decompressor)
         held = self._replica.apply_replicated(_valid(changes), header.from_node, request.term, timeout_ms)
         return self._respond(request, self._reject_invalid(copies, changes, held), _replicate_response)
 
-    def _held(self, request: peer_pb2.PeerServiceExchangeRequest) -> MaybePending:
+    def held(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
         asked = request.held
-        self.check(asked.header)
         decode.batch_size("keys", asked.keys)
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         keys = codec.listed(asked.keys)
         held = self._replica.versions(
-            keys, asked.header.from_node, request.term, are_used=asked.are_used, timeout_ms=timeout_ms
+            keys, header.from_node, request.term, are_used=asked.are_used, timeout_ms=timeout_ms
         )
         return self._respond(request, held, _held_response)
 
-    def _hand_over(
-        self, request: peer_pb2.PeerServiceExchangeRequest, decompressor: ReplicaDecompressor
-    ) -> MaybePending:
+    def hand_over(self, request: _Request, header: _Header, stream: IncomingStream) -> MaybePending:
         sent = request.hand_over
-        self.check(sent.header)
-        changes = self._changes(request, sent.copies, decompressor)
+        changes = self._changes(request, sent.copies, stream.decompressor)
         held = self._replica.accept_handoff(
             _valid(changes),
             if_room=sent.if_room,
-            sender=sent.header.from_node,
+            sender=header.from_node,
             term=request.term,
             sender_entries=sent.sender_entries,
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
         return self._respond(request, self._reject_invalid(sent.copies, changes, held), _handoff_response)
 
-    def _reading(self, request: peer_pb2.ReadingRequest) -> peer_pb2.ReadingResponse:
-        self.check(request.header)
-        if request.fences:
-            decode.batch_size("fences", request.fences)
+    def reading(self, request: _Request, _header: _Header, _stream: IncomingStream) -> MaybePending:
+        asked = request.reading
+        if asked.fences:
+            decode.batch_size("fences", asked.fences)
         version = self._node.invalidations.next_version(
-            request.above, request.fence_within_ms, list(map(fence_from_proto, request.fences))
+            asked.above, asked.fence_within_ms, list(map(fence_from_proto, asked.fences))
         )
-        return peer_pb2.ReadingResponse(version=version)
+        return self._serialize(request, _Response(reading=peer_pb2.ReadingResponse(version=version)))
 
-    def _hints(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        hints = request.hints
-        self.check(hints.header)
-        keys = codec.keys(hints.keys)
+    def hints(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
+        keys = codec.keys(request.hints.keys)
         _raise_first(keys.refused)
-        self._node.agreement.admit(hints.header.from_node, request.term)
+        self._node.agreement.admit(header.from_node, request.term)
         self._node.hinted_handoff.take_over(keys.keys)
-        return _Response()
+        return self._serialize(request, _Response())
+
+    def topics(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
+        if request.topics.HasField("publish"):
+            _time_left(request, request.timeout_ms)  # Refuses late messages.
+        return self._serialize(request, _Response(topics=self._topics(request.topics, header.from_node)))
+
+    def _respond(
+        self, request: _Request, result: MaybeDeferred[Any], to_response: Callable[[Any], _Response]
+    ) -> MaybePending:
+        if not isinstance(result, Deferred):
+            return self._serialize(request, to_response(result))
+        return pending_response(
+            result,
+            lambda done: self._serialize(request, to_response(done)),
+            partial(self._error_response, request),
+        )
 
     def _changes(
-        self,
-        request: peer_pb2.PeerServiceExchangeRequest,
-        sent: peer_pb2.Copies,
-        decompressor: ReplicaDecompressor,
+        self, request: _Request, sent: peer_pb2.Copies, decompressor: ReplicaDecompressor
     ) -> list[Change | None]:
         """Decodes the replicated entries of a request, with None for an entry that violates a limit."""
         decode.batch_size("copies", range(replication.size_of(sent)))
@@ -276,13 +281,11 @@ class PeerExchange:
             decompressor.decompress(changes, request.compressed)
         return changes
 
-    def _serialize(
-        self, request: peer_pb2.PeerServiceExchangeRequest, response: peer_pb2.PeerServiceExchangeResponse
-    ) -> bytes:
+    def _serialize(self, request: _Request, response: _Response) -> bytes:
         body: bytes = response.SerializeToString()
         return self._heads.of(request.request_id, self._ownership.ring_epoch()) + body
 
-    def error_response(self, request: peer_pb2.PeerServiceExchangeRequest, error: CacheServiceError) -> bytes:
+    def _error_response(self, request: _Request, error: CacheServiceError) -> bytes:
         return self._serialize(request, _Response(error=to_status(error)))
 
     def _reject_invalid(
@@ -344,7 +347,7 @@ def _columns_response(result: Reads | Writes | None) -> _Response:
     return _Response(owned=codec.reads(result) if isinstance(result, Reads) else codec.writes(result))
 
 
-def _time_left(request: peer_pb2.PeerServiceExchangeRequest, timeout_ms: int) -> int:
+def _time_left(request: _Request, timeout_ms: int) -> int:
     """Shortens the timeout to the request's deadline. Raises DeadlineExceeded if that has passed."""
     return remaining_ms(timeout_ms, request.deadline_ms) or timeout_ms
 

@@ -17,7 +17,7 @@ from cacheservice.errors import (
     Unauthenticated,
     format_key,
 )
-from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL, Member, Membership, Phase, State
+from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL, Member, Membership, Phase, State, is_compatible
 from cacheservice.membership.messages import (
     Enter,
     Event,
@@ -57,7 +57,7 @@ _ADVICE: dict[type[CacheServiceError], str] = {
     ClusterIdMismatch: "start this node with their cluster_id, or stop all nodes before that is changed",
     PermissionDenied: _ACCESS_ADVICE,
     Unauthenticated: _ACCESS_ADVICE,
-    ProtocolMismatch: "upgrade in smaller steps, by way of a version between the two",
+    ProtocolMismatch: "upgrade by way of a version between the two, or move to a new cluster",
 }
 
 
@@ -309,9 +309,7 @@ class Gossip:
     def _check_protocol(self, request: peer_pb2.GossipRequest) -> None:
         """Rejects a node whose version is too old for this one, or too new."""
         theirs = request.sender.protocol
-        if request.cluster_id == self._cluster_id and not (
-            theirs >= OLDEST_PROTOCOL and request.oldest_protocol <= PROTOCOL
-        ):
+        if request.cluster_id == self._cluster_id and not is_compatible(theirs, request.oldest_protocol):
             raise ProtocolMismatch(
                 f"the node's version {request.sender.version or '?'} (protocol {theirs}) and this one's "
                 f"{self._core.local.version} (protocol {PROTOCOL}) are too far apart"

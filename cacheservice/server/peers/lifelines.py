@@ -16,7 +16,8 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, Connector
 from cacheservice.server.peers.channels import REDIAL_SECONDS, PeerChannels
-from cacheservice.v1.peer_pb2 import LifelineRequest, LifelineResponse, PeerHeader
+from cacheservice.server.peers.requests import PeerHeaders
+from cacheservice.v1.peer_pb2 import LifelineRequest, LifelineResponse
 
 _PATH = "/cacheservice.v1.PeerService/Lifeline"
 
@@ -25,7 +26,7 @@ class Lifelines:
     """Calls PeerService/Lifeline of each member, and reports the responses to `Agreement.record_lifeline`."""
 
     def __init__(self, cluster_id: str, node_id: str, channels: PeerChannels, agreement: Agreement) -> None:
-        self._cluster_id = cluster_id
+        self._headers = PeerHeaders(cluster_id, node_id)
         self._node_id = node_id
         self._channels = channels
         self._agreement = agreement
@@ -64,7 +65,7 @@ class Lifelines:
             last.ParseFromString(message)
             record(has_ended=False)
 
-        header = PeerHeader(cluster_id=self._cluster_id, from_node=self._node_id, to_node=node_id)
+        header = self._headers.to(node_id)
         request = LifelineRequest(header=header, process=self._agreement.process).SerializeToString()
         head = connector.authorized(connector.head(_PATH, address))
         protocol = await connector.connect(address, CONNECT_SECONDS)

@@ -24,9 +24,11 @@ from cacheservice.errors import (
     EntriesLost,
     NodeIdMismatch,
     NotReady,
+    ProtocolMismatch,
     Unavailable,
 )
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SLOW_SECONDS
+from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import (
     Change,
@@ -138,7 +140,7 @@ def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
             )
         case TimeoutError():
             return PeerUnreachable(node_id, "no answer in time", maybe_executed=was_sent)
-        case NotReady() | ClusterIdMismatch() | NodeIdMismatch():
+        case NotReady() | ClusterIdMismatch() | NodeIdMismatch() | ProtocolMismatch():
             return PeerUnreachable(node_id, error.message, maybe_executed=False)
         case Unavailable() | DeadlineExceeded() if not isinstance(error, EntriesLost):
             return PeerUnreachable(node_id, error.message, maybe_executed=True)
@@ -429,22 +431,38 @@ class PeerHeaders:
     """Creates the headers of this node's requests to peers."""
 
     def __init__(self, cluster_id: str, node_id: str) -> None:
-        self.ring_epoch = 0
-        """Epoch of the ring that this node routes by."""
         self._cluster_id = cluster_id
         self._node_id = node_id
+        self._ring_epoch = 0
+        self._envelopes: dict[str, bytes] = {}
+        """A serialised envelope by receiver. Parsing it is one call into protobuf, not one for each field."""
 
-    def to(self, node_id: str, caller: str = "") -> peer_pb2.PeerHeader:
-        header = peer_pb2.PeerHeader(caller=caller)
-        self.fill(header, node_id)
-        return header
+    def route_by(self, ring_epoch: int) -> None:
+        """Sets the ring epoch of all later headers."""
+        self._ring_epoch = ring_epoch
+        self._envelopes.clear()
 
-    def fill(self, header: peer_pb2.PeerHeader, node_id: str) -> None:
-        """Fills a header that is already part of a request, because protobuf copies headers added later."""
-        header.cluster_id = self._cluster_id
-        header.from_node = self._node_id
-        header.to_node = node_id
-        header.ring_epoch = self.ring_epoch
+    def to(self, node_id: str) -> peer_pb2.PeerHeader:
+        return peer_pb2.PeerHeader(
+            cluster_id=self._cluster_id,
+            from_node=self._node_id,
+            to_node=node_id,
+            ring_epoch=self._ring_epoch,
+            protocol=PROTOCOL,
+            oldest_protocol=OLDEST_PROTOCOL,
+        )
+
+    def envelope(self, node_id: str, term: int = 0, caller: str = "") -> peer_pb2.PeerServiceExchangeRequest:
+        """Returns a new message to the node, which has its header but no request yet."""
+        serialized = self._envelopes.get(node_id)
+        if serialized is None:
+            serialized = peer_pb2.PeerServiceExchangeRequest(header=self.to(node_id)).SerializeToString()
+            self._envelopes[node_id] = serialized
+        envelope = peer_pb2.PeerServiceExchangeRequest.FromString(serialized)
+        envelope.term = term
+        if caller:
+            envelope.header.caller = caller
+        return envelope
 
 
 class ReplicateRequests:
@@ -467,11 +485,8 @@ class ReplicateRequests:
         )
 
     def _request(self, node_id: str, term: int, rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
-        request = peer_pb2.PeerServiceExchangeRequest()
-        request.term = term
-        replicate = request.replicate
-        self._headers.fill(replicate.header, node_id)
-        replication.fill(replicate.copies, rows, self._clock.now_ms())
+        request = self._headers.envelope(node_id, term)
+        replication.fill(request.replicate.copies, rows, self._clock.now_ms())
         return request
 
 
@@ -511,13 +526,8 @@ class ForwardRoute:
         self.kind = f"forward {hops_left} {term} {caller}"
 
     def request(self, rows: list[Operation]) -> peer_pb2.PeerServiceExchangeRequest:
-        request = peer_pb2.PeerServiceExchangeRequest()
-        request.term = self.term
+        request = self._headers.envelope(self._node_id, self.term, self.caller)
         forward = request.forward
-        header = forward.header
-        self._headers.fill(header, self._node_id)
-        if self.caller:
-            header.caller = self.caller
         forward.hops_left = self.hops_left
         add = forward.operations.add
         for row in rows:

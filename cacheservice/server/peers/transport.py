@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from typing import Any, cast
+
+from google.protobuf.message import Message as ProtoMessage
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
@@ -39,14 +40,27 @@ from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.v1.topics_pb2 import PublishRequest
 from cacheservice.wire import from_status
 
+_Request = peer_pb2.PeerServiceExchangeRequest
 _NO_ADDRESS = "has no known address"
 FORWARDS = "forwards"
 REPLICATION = "copies"
-HANDOFF = "handoff"
-AGREEMENT = "agreement"
-REGIONS = "regions"
-TOPICS = "topics"
-"""Traffic classes, each of which has a stream of its own per peer.
+STREAMS = {
+    "forward": FORWARDS,
+    "owned": FORWARDS,
+    "scan": FORWARDS,
+    "export": FORWARDS,
+    "replicate": REPLICATION,
+    "reading": REPLICATION,
+    "invalidate": REPLICATION,
+    "held": "handoff",
+    "hand_over": "handoff",
+    "hints": "handoff",
+    "offer": "handoff",
+    "agree": "agreement",
+    "regions": "regions",
+    "topics": "topics",
+}
+"""The traffic class of each call, by its field in the envelope. Each class has a stream of its own per peer.
 
 Handoff has low priority and must not delay anything else. Forwarded operations wait for replication, so
 replication must not queue behind them: two nodes that forward to each other could deadlock.
@@ -79,11 +93,11 @@ class GrpcTransport:
         self._headers = PeerHeaders(cluster_id, node_id)
         self._replicate_requests = ReplicateRequests(self._headers, clock)
         self._forwards = ForwardRequests(self._headers)
-        self.topics = GrpcTopicTransport(self._headers, partial(self._call_or_unreachable, purpose=TOPICS))
+        self.topics = GrpcTopicTransport(self._headers, self._call)
 
     def route_by(self, ring_epoch: int) -> None:
         """Sets the ring epoch that all later requests to peers carry in their header."""
-        self._headers.ring_epoch = ring_epoch
+        self._headers.route_by(ring_epoch)
 
     def set_addresses(self, addresses: dict[str, str]) -> None:
         """Replaces the addresses of all members, by node id."""
@@ -102,20 +116,21 @@ class GrpcTransport:
         request = self._forwards.of(node_id, operations, hops_left, timeout_ms, alone=alone, term=term)
         if self._awaits_disk is not None:
             self._separate_durable(request, [operation.key for operation in operations])
-        return self._send(node_id, FORWARDS, request)
+        return self._send(node_id, "forward", request)
 
     async def read(
         self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
     ) -> Reads | None:
-        def to_request(rows: list[str]) -> peer_pb2.PeerServiceExchangeRequest:
-            columns = cache_pb2.GetColumns(keys=rows, values_only=values_only)
-            return self._owned(node_id, cache_pb2.ExchangeRequest(get=columns), caller)
+        def to_request(rows: list[str]) -> _Request:
+            envelope = self._headers.envelope(node_id, caller=caller)
+            envelope.owned.batch.get.CopyFrom(cache_pb2.GetColumns(keys=rows, values_only=values_only))
+            return envelope
 
         caller = CALLER.get()
         kind = f"read {values_only} {caller}"
         request = PeerRequest(kind, list(keys), 0, timeout_ms, to_request, column_codec.read_rows)
         try:
-            rows = await self._call(node_id, FORWARDS, request)
+            rows = await self._call(node_id, "owned", request)
         except CacheServiceError:
             return None
         return column_codec.reads_of(rows, values_only=values_only) if rows else None
@@ -123,12 +138,12 @@ class GrpcTransport:
     async def write(
         self, node_id: str, rows: Sequence[Row], *, timeout_ms: int, term: int = 0
     ) -> Writes | None:
-        def to_request(rows: list[Row]) -> peer_pb2.PeerServiceExchangeRequest:
+        def to_request(rows: list[Row]) -> _Request:
             keys, values, ttl_ms, stale_ms = zip(*rows, strict=True)
             columns = cache_pb2.SetColumns(keys=keys, values=values, ttl_ms=ttl_ms, stale_ms=stale_ms)
-            message = self._owned(node_id, cache_pb2.ExchangeRequest(set=columns), "")
-            message.term = term
-            return message
+            envelope = self._headers.envelope(node_id, term)
+            envelope.owned.batch.set.CopyFrom(columns)
+            return envelope
 
         size = sum(len(row[1]) for row in rows)
         request = PeerRequest(
@@ -137,16 +152,10 @@ class GrpcTransport:
         if self._awaits_disk is not None:
             self._separate_durable(request, [row[0] for row in rows])
         try:
-            written = await self._call(node_id, FORWARDS, request)
+            written = await self._call(node_id, "owned", request)
         except CacheServiceError:
             return None
         return column_codec.writes_of(written) if written else None
-
-    def _owned(
-        self, node_id: str, batch: cache_pb2.ExchangeRequest, caller: str
-    ) -> peer_pb2.PeerServiceExchangeRequest:
-        request = peer_pb2.OwnedRequest(header=self._headers.to(node_id, caller), batch=batch)
-        return peer_pb2.PeerServiceExchangeRequest(owned=request)
 
     def replicate(
         self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
@@ -154,26 +163,20 @@ class GrpcTransport:
         request = self._replicate_requests.of(node_id, changes, term, timeout_ms)
         if self._awaits_disk is not None:
             self._separate_durable(request, [change.key for change in changes])
-        return self._send(node_id, REPLICATION, request)
+        return self._send(node_id, "replicate", request)
 
     def lane(self, node_id: str, changes: Sequence[Change]) -> object:
         address, awaits_disk = self._addresses.get(node_id), self._awaits_disk
         if address is None:
             return None
-        stream = self._channels.streams[address, node_id, _stream_for(REPLICATION, replicated_bytes(changes))]
+        stream = self._channels.streams[address, node_id, _stream_for("replicate", replicated_bytes(changes))]
         return stream.call_id, awaits_disk is not None and any(awaits_disk(each.key) for each in changes)
 
     async def held(
         self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
     ) -> list[int]:
-        def to_request(rows: list[str]) -> peer_pb2.PeerServiceExchangeRequest:
-            return peer_pb2.PeerServiceExchangeRequest(
-                term=term,
-                held=peer_pb2.HeldRequest(header=self._headers.to(node_id), keys=rows, are_used=are_used),
-            )
-
-        request = PeerRequest("", list(keys), 0, timeout_ms, to_request, _held_rows)
-        return await self._call_or_unreachable(node_id, request)
+        held = peer_pb2.HeldRequest(keys=keys, are_used=are_used)
+        return list((await self._ask(node_id, "held", held, timeout_ms, term)).held.versions)
 
     async def hand_over(
         self,
@@ -185,67 +188,52 @@ class GrpcTransport:
         sender_entries: int,
         timeout_ms: int,
     ) -> list[int]:
-        def to_request(rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
-            request = peer_pb2.PeerServiceExchangeRequest()
-            self._headers.fill(request.hand_over.header, node_id)
-            request.hand_over.if_room = if_room
-            request.term = term
-            request.hand_over.sender_entries = sender_entries
-            replication.fill(request.hand_over.copies, rows, self._clock.now_ms())
-            return request
+        def to_request(rows: list[Change]) -> _Request:
+            envelope = self._headers.envelope(node_id, term)
+            envelope.hand_over.if_room = if_room
+            envelope.hand_over.sender_entries = sender_entries
+            replication.fill(envelope.hand_over.copies, rows, self._clock.now_ms())
+            return envelope
 
-        request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _hand_over_rows, has_changes=True)
-        return await self._call_or_unreachable(node_id, request)
+        request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _whole, has_changes=True)
+        [response] = await self._call(node_id, "hand_over", request)
+        return list(response.hand_over.versions)
 
     async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
-        def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
-            return peer_pb2.PeerServiceExchangeRequest(
-                agree=configuration.message_to_proto(self._headers.to(node_id), message)
-            )
-
-        request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.agree])
+        agree = configuration.message_to_proto(message)
+        request = _unbatched(self._headers, node_id, "agree", agree, timeout_ms)
         request.traces = ()
-        [status] = await self._call_or_unreachable(node_id, request, AGREEMENT)
+        [response] = await self._call(node_id, "agree", request)
         try:
-            return configuration.status_from_proto(status, message.term)
+            return configuration.status_from_proto(response.agree, message.term)
         except CacheServiceError as error:
             raise PeerUnreachable(node_id, error.message, maybe_executed=True) from None
 
     async def pass_hints(self, node_id: str, keys: Sequence[str], *, term: int, timeout_ms: int) -> None:
-        def to_request(rows: list[str]) -> peer_pb2.PeerServiceExchangeRequest:
-            hints = peer_pb2.HintsRequest(header=self._headers.to(node_id), keys=rows)
-            return peer_pb2.PeerServiceExchangeRequest(term=term, hints=hints)
-
-        await self._call_or_unreachable(
-            node_id, PeerRequest("", list(keys), 0, timeout_ms, to_request, _no_rows)
-        )
+        await self._ask(node_id, "hints", peer_pb2.HintsRequest(keys=keys), timeout_ms, term)
 
     async def offer(
         self, node_id: str, changes: Sequence[Change], *, kind: OfferKind, timeout_ms: int
     ) -> None:
-        def to_request(rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
-            request = peer_pb2.PeerServiceExchangeRequest()
-            self._headers.fill(request.offer.header, node_id)
-            request.offer.adds = kind is OfferKind.FOREIGN
-            request.offer.are_copies = kind is OfferKind.COPIES
-            replication.fill(request.offer.copies, rows, self._clock.now_ms())
-            return request
+        def to_request(rows: list[Change]) -> _Request:
+            envelope = self._headers.envelope(node_id)
+            envelope.offer.adds = kind is OfferKind.FOREIGN
+            envelope.offer.are_copies = kind is OfferKind.COPIES
+            replication.fill(envelope.offer.copies, rows, self._clock.now_ms())
+            return envelope
 
-        await self._call_or_unreachable(
-            node_id, PeerRequest("", list(changes), 0, timeout_ms, to_request, _no_rows)
-        )
+        await self._call(node_id, "offer", PeerRequest("", list(changes), 0, timeout_ms, to_request, _whole))
 
     async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:
-        def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
-            message = region_codec.request_to_proto(request, self._clock.now_ms())
-            sent = peer_pb2.MemberRegionRequest(header=self._headers.to(node_id), request=message)
-            return peer_pb2.PeerServiceExchangeRequest(term=term, regions=sent)
+        def to_request(_: list[object]) -> _Request:
+            envelope = self._headers.envelope(node_id, term)
+            envelope.regions.request.CopyFrom(region_codec.request_to_proto(request, self._clock.now_ms()))
+            return envelope
 
-        size = bytes_in(request.entries)
-        call = PeerRequest("", [], size, timeout_ms, to_request, lambda response: [response.regions])
-        [response] = await self._call_or_unreachable(node_id, call, REGIONS)
+        sent = PeerRequest("", [], bytes_in(request.entries), timeout_ms, to_request, _whole)
+        [response] = await self._call(node_id, "regions", sent)
         try:
-            return region_codec.response_from_proto(response, self._clock.now_ms(), self._bounds)
+            return region_codec.response_from_proto(response.regions, self._clock.now_ms(), self._bounds)
         except CacheServiceError as error:
             raise PeerUnreachable(node_id, error.message, maybe_executed=True) from None
 
@@ -258,29 +246,14 @@ class GrpcTransport:
         fences: Sequence[Fence] = (),
         timeout_ms: int,
     ) -> int:
-        def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
-            return peer_pb2.PeerServiceExchangeRequest(
-                reading=peer_pb2.ReadingRequest(
-                    header=self._headers.to(node_id),
-                    above=above,
-                    fence_within_ms=fence_within_ms,
-                    fences=map(peer_codec.fence_to_proto, fences),
-                )
-            )
-
-        request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.reading.version])
-        [version] = await self._call_or_unreachable(node_id, request, REPLICATION)
-        return int(version)
+        reading = peer_pb2.ReadingRequest(
+            above=above, fence_within_ms=fence_within_ms, fences=map(peer_codec.fence_to_proto, fences)
+        )
+        return (await self._ask(node_id, "reading", reading, timeout_ms)).reading.version
 
     async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
-        def to_request(rows: list[peer_pb2.Fence]) -> peer_pb2.PeerServiceExchangeRequest:
-            return peer_pb2.PeerServiceExchangeRequest(
-                invalidate=peer_pb2.InvalidateRequest(header=self._headers.to(node_id), fences=rows)
-            )
-
-        rows = list(map(peer_codec.fence_to_proto, fences))
-        request = PeerRequest("", rows, 0, timeout_ms, to_request, lambda response: [response.invalidate])
-        [applied] = await self._call_or_unreachable(node_id, request, REPLICATION)
+        invalidate = peer_pb2.InvalidateRequest(fences=map(peer_codec.fence_to_proto, fences))
+        applied = (await self._ask(node_id, "invalidate", invalidate, timeout_ms)).invalidate
         return Applied(applied.removed, applied.disk_error, applied.is_unsaved)
 
     async def scan(
@@ -290,96 +263,89 @@ class GrpcTransport:
 
         `term` and `position` are those of an integer cursor, and replace the page token.
         """
-
-        def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
-            return peer_pb2.PeerServiceExchangeRequest(
-                scan=peer_pb2.ScanNodeRequest(
-                    header=self._headers.to(node_id), scan=scan, term=term, position=position
-                )
-            )
-
-        request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.scan])
-        [page] = await self._call(node_id, FORWARDS, request)
-        return cast("cache_pb2.ScanResponse", page)
+        request = peer_pb2.ScanNodeRequest(scan=scan, term=term, position=position)
+        return (await self._ask(node_id, "scan", request, timeout_ms)).scan
 
     async def export(
         self, node_id: str, export: cache_pb2.ExportRequest, timeout_ms: int
     ) -> cache_pb2.ExportResponse:
         """Requests a page of an export from the node. Raises PeerUnreachable if it does not respond."""
-
-        def to_request(_: list[object]) -> peer_pb2.PeerServiceExchangeRequest:
-            return peer_pb2.PeerServiceExchangeRequest(
-                export=peer_pb2.ExportNodeRequest(header=self._headers.to(node_id), request=export)
-            )
-
-        request = PeerRequest("", [], 0, timeout_ms, to_request, lambda response: [response.export])
-        [page] = await self._call(node_id, FORWARDS, request)
-        return cast("cache_pb2.ExportResponse", page)
+        request = peer_pb2.ExportNodeRequest(request=export)
+        return (await self._ask(node_id, "export", request, timeout_ms)).export
 
     def _separate_durable(self, request: PeerRequest, keys: Sequence[str]) -> None:
         """Batches requests that wait for a disk sync separately, so that they do not delay other requests."""
         if request.kind and self._awaits_disk is not None and any(map(self._awaits_disk, keys)):
             request.kind += " to disk"
 
-    def _send(self, node_id: str, purpose: str, request: PeerRequest) -> asyncio.Future[list[Any]]:
+    def _send(self, node_id: str, call: str, request: PeerRequest) -> asyncio.Future[list[Any]]:
         """Sends the request, and returns the future of its results. The request handles errors itself."""
         address = self._addresses.get(node_id)
         if address is None:
             request.fail(StreamEnded(_NO_ADDRESS, was_sent=False))
             return request.future
-        return self._channels.streams[address, node_id, _stream_for(purpose, request.size)].submit(request)
+        return self._channels.streams[address, node_id, _stream_for(call, request.size)].submit(request)
 
-    async def _call_or_unreachable(
-        self, node_id: str, request: PeerRequest, purpose: str = HANDOFF
-    ) -> list[Any]:
-        """Returns the peer's response. Raises PeerUnreachable if there is none, or if the peer refuses."""
-        try:
-            return await self._call(node_id, purpose, request)
-        except CacheServiceError as error:
-            raise PeerUnreachable(node_id, error.message, maybe_executed=False) from None
+    async def _ask(
+        self, node_id: str, call: str, body: ProtoMessage, timeout_ms: int, term: int = 0
+    ) -> peer_pb2.PeerServiceExchangeResponse:
+        """Sends `body` in a message of its own, and returns the response. Raises like `_call`."""
+        request = _unbatched(self._headers, node_id, call, body, timeout_ms, term)
+        [response] = await self._call(node_id, call, request)
+        return cast("peer_pb2.PeerServiceExchangeResponse", response)
 
-    async def _call(self, node_id: str, purpose: str, request: PeerRequest) -> list[Any]:
-        """Returns the peer's response. Raises the peer's error, or PeerUnreachable without a response."""
-        address = self._addresses.get(node_id)
-        if address is None:
-            raise PeerUnreachable(node_id, _NO_ADDRESS, maybe_executed=False)
+    async def _call(self, node_id: str, call: str, request: PeerRequest) -> list[Any]:
+        """Returns the request's results. Raises PeerUnreachable if the peer does not respond, or refuses.
+
+        A call that is forwarded for a client raises the peer's error instead, if that is the client's answer.
+        """
+        is_forwarded = STREAMS[call] == FORWARDS
         try:
-            with WaitingFor(OWNERS if purpose == FORWARDS else REPLICAS):
-                stream = self._channels.streams[address, node_id, _stream_for(purpose, request.size)]
-                return await stream.submit(request)
+            with WaitingFor(OWNERS if is_forwarded else REPLICAS):
+                return await self._send(node_id, call, request)
         except (StreamEnded, TimeoutError, CacheServiceError) as error:
-            raise unreachable(node_id, error, was_sent=request.was_sent) from None
+            failure = unreachable(node_id, error, was_sent=request.was_sent)
+            if isinstance(failure, CacheServiceError) and not is_forwarded:
+                failure = PeerUnreachable(node_id, failure.message, maybe_executed=False)
+            raise failure from None
 
 
-def _stream_for(purpose: str, size: int) -> str:
-    return purpose if size < LARGE_BYTES else f"large {purpose}"
+def _stream_for(call: str, size: int) -> str:
+    return STREAMS[call] if size < LARGE_BYTES else f"large {STREAMS[call]}"
 
 
-def _held_rows(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
-    return list(response.held.versions)
+def _unbatched(
+    headers: PeerHeaders, node_id: str, call: str, body: ProtoMessage, timeout_ms: int, term: int = 0
+) -> PeerRequest:
+    """Creates a request that is sent alone, with `body` in the field `call`. Its result is the response."""
+
+    def to_request(_: list[object]) -> _Request:
+        envelope = headers.envelope(node_id, term)
+        getattr(envelope, call).CopyFrom(body)
+        return envelope
+
+    return PeerRequest("", [], 0, timeout_ms, to_request, _whole)
 
 
-def _hand_over_rows(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
-    return list(response.hand_over.versions)
-
-
-def _no_rows(_: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
-    return []
+def _whole(response: peer_pb2.PeerServiceExchangeResponse) -> list[peer_pb2.PeerServiceExchangeResponse]:
+    return [response]
 
 
 class GrpcTopicTransport:
     """Sends publish/subscribe requests to other nodes over their gRPC streams."""
 
     def __init__(
-        self, headers: PeerHeaders, call: Callable[[str, PeerRequest], Awaitable[list[Any]]]
+        self, headers: PeerHeaders, call: Callable[[str, str, PeerRequest], Awaitable[list[Any]]]
     ) -> None:
-        """`call` sends a request to a node and returns the results; it raises only PeerUnreachable."""
+        """`call(node_id, "topics", request)` returns the results; it raises only PeerUnreachable."""
         self._headers = headers
         self._call = call
 
     async def publish(self, node_id: str, topic: str, value: bytes, *, timeout_ms: int) -> int:
-        def to_request(messages: list[PublishRequest]) -> peer_pb2.PeerServiceExchangeRequest:
-            return self._request(node_id, publish=peer_pb2.ForwardedMessages(messages=messages))
+        def to_request(messages: list[PublishRequest]) -> _Request:
+            envelope = self._headers.envelope(node_id)
+            envelope.topics.publish.messages.extend(messages)
+            return envelope
 
         message = PublishRequest(topic=topic, value=value)
         request = PeerRequest(
@@ -390,7 +356,7 @@ class GrpcTopicTransport:
             to_request,
             lambda reply: list(reply.topics.published),
         )
-        [done] = await self._call(node_id, request)
+        [done] = await self._call(node_id, "topics", request)
         if done.HasField("error"):
             raise from_status(done.error)
         return int(done.subscribers)
@@ -418,18 +384,6 @@ class GrpcTopicTransport:
         return codec.interests((await self._call_unbatched(node_id, timeout_ms, list_prefix=prefix)).listed)
 
     async def _call_unbatched(self, node_id: str, timeout_ms: int, **fields: Any) -> peer_pb2.TopicsResponse:
-        request = PeerRequest(
-            "",
-            [],
-            0,
-            timeout_ms,
-            lambda _: self._request(node_id, **fields),
-            lambda reply: [reply.topics],
-        )
-        [reply] = await self._call(node_id, request)
-        response: peer_pb2.TopicsResponse = reply
-        return response
-
-    def _request(self, node_id: str, **fields: Any) -> peer_pb2.PeerServiceExchangeRequest:
-        topics = peer_pb2.TopicsRequest(header=self._headers.to(node_id), **fields)
-        return peer_pb2.PeerServiceExchangeRequest(topics=topics)
+        request = _unbatched(self._headers, node_id, "topics", peer_pb2.TopicsRequest(**fields), timeout_ms)
+        [response] = await self._call(node_id, "topics", request)
+        return cast("peer_pb2.TopicsResponse", response.topics)

@@ -142,12 +142,12 @@ def describe_peer_request(request: peer_pb2.PeerServiceExchangeRequest) -> CallD
     kind = request.WhichOneof("request")
     if kind is None:
         return PEER_EXCHANGE[1:], "", ""
-    body, key = getattr(request, kind), ""
+    key = ""
     if kind == "owned":
-        key = describe_batch("", body.batch)[1]
+        key = describe_batch("", request.owned.batch)[1]
     elif kind == "forward":
-        key = _key_of(body.operations)
-    return f"{PEER_EXCHANGE[1:]} {kind}", key, body.header.caller
+        key = _key_of(request.forward.operations)
+    return f"{PEER_EXCHANGE[1:]} {kind}", key, request.header.caller
 
 
 def _key_of(operations: Sequence[cache_pb2.KeyOperation | peer_pb2.Operation]) -> str:

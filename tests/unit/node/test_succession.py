@@ -22,7 +22,6 @@ from cacheservice.node.cluster.succession import Survey, changes_nothing, choose
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.ring import RingMember
 from cacheservice.server.codecs import configuration as codec
-from cacheservice.v1.peer_pb2 import PeerHeader
 
 VOLATILE, DURABLE, STRICT = Guarantee.VOLATILE, Guarantee.DURABLE, Guarantee.STRICT
 
@@ -284,7 +283,7 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
         Message(1, Step.PREPARE, 2, frozenset("ab")),
         Message(1, Step.ACCEPT, proposal=proposal),
     ):
-        assert codec.message_from_proto(codec.message_to_proto(PeerHeader(), message)) == message
+        assert codec.message_from_proto(codec.message_to_proto(message)) == message
 
 
 def test_a_journal_gap_counts_although_the_node_restarted_without_a_quorum() -> None:

@@ -21,6 +21,7 @@ from cacheservice.node.shard.completions import PINNED_MS
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector
 from cacheservice.rpc.deadlines import CLOCK_ID, clock_ms
 from cacheservice.rpc.http2.headers import CallStatus
+from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.testing import LocalCluster
 from cacheservice.testing.relay import Relay
 from cacheservice.v1 import cache_pb2 as pb
@@ -429,8 +430,8 @@ async def test_a_forwarded_message_that_was_delayed_on_its_way_is_refused(stack:
         address, "/cacheservice.v1.PeerService/Exchange", responses.put_nowait, lambda: None, 20
     )
     stack.push_async_callback(call.close)
-    request = peer_pb2.PeerServiceExchangeRequest(timeout_ms=60_000, deadline_ms=1)
-    request.topics.header.CopyFrom(peer_pb2.PeerHeader(cluster_id="c", from_node="n2", to_node="n1"))
+    request = PeerHeaders("c", "n2").envelope("n1")
+    request.timeout_ms, request.deadline_ms = 60_000, 1
     request.topics.publish.messages.append(PublishRequest(topic="t"))
     call.stream.send(request.SerializeToString())
     response = peer_pb2.PeerServiceExchangeResponse.FromString(await responses.get())

@@ -23,6 +23,7 @@ from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.membership import PROTOCOL
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.rpc.deadlines import clock_ms
+from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -302,6 +303,7 @@ async def test_expired_entries_are_collected_without_being_asked_for(channel: gr
 async def asked(
     peer: Any, request: peer_pb2.PeerServiceExchangeRequest
 ) -> peer_pb2.PeerServiceExchangeResponse:
+    request.header.CopyFrom(PeerHeaders("cacheservice", "n1").to("n1"))
     call = peer.Exchange()
     await call.write(request)
     response: peer_pb2.PeerServiceExchangeResponse = await call.read()
@@ -311,14 +313,13 @@ async def asked(
 
 async def test_a_request_of_a_peer_that_makes_no_sense_is_refused(channel: grpc.aio.Channel) -> None:
     peer: Any = PeerServiceStub(channel)
-    header = peer_pb2.PeerHeader(cluster_id="cacheservice", to_node="n1")
     for request in (
         peer_pb2.PeerServiceExchangeRequest(),
-        peer_pb2.PeerServiceExchangeRequest(forward=peer_pb2.ForwardRequest(header=header)),
-        peer_pb2.PeerServiceExchangeRequest(replicate=peer_pb2.ReplicateRequest(header=header)),
-        peer_pb2.PeerServiceExchangeRequest(held=peer_pb2.HeldRequest(header=header)),
+        peer_pb2.PeerServiceExchangeRequest(forward=peer_pb2.ForwardRequest()),
+        peer_pb2.PeerServiceExchangeRequest(replicate=peer_pb2.ReplicateRequest()),
+        peer_pb2.PeerServiceExchangeRequest(held=peer_pb2.HeldRequest()),
         *(
-            peer_pb2.PeerServiceExchangeRequest(owned=peer_pb2.OwnedRequest(header=header, batch=batch))
+            peer_pb2.PeerServiceExchangeRequest(owned=peer_pb2.OwnedRequest(batch=batch))
             for batch in (
                 pb.ExchangeRequest(),
                 pb.ExchangeRequest(delete=pb.DeleteColumns(keys=["k"])),
@@ -340,7 +341,6 @@ async def test_a_rejected_replica_drops_its_predecessor_or_fails_the_write(
         cache: Any = CacheServiceStub(channel)
         version = (await cache.Set(pb.SetRequest(key="k", value=b"old"))).version + 1
         replicate = peer_pb2.ReplicateRequest(
-            header=peer_pb2.PeerHeader(cluster_id="cacheservice", from_node="n1", to_node="n1"),
             copies=peer_pb2.Copies(
                 keys=["a", "k"], versions=[version] * 2, values=[b"v"] * 2, ttl_ms=[0, 1 << 62]
             ),
@@ -351,29 +351,10 @@ async def test_a_rejected_replica_drops_its_predecessor_or_fails_the_write(
         assert (await cache.Get(pb.GetRequest(key="k"))).value == left
 
 
-async def test_peers_that_mean_somebody_else_are_refused(channel: grpc.aio.Channel) -> None:
+async def test_gossip_of_another_cluster_or_of_an_invalid_member_is_refused(
+    channel: grpc.aio.Channel,
+) -> None:
     peer: Any = PeerServiceStub(channel)
-    operations = [peer_pb2.Operation(get=pb.GetRequest(key="k"))]
-    for header, reason in [
-        (peer_pb2.PeerHeader(cluster_id="other", to_node="n1"), "CLUSTER_ID_MISMATCH"),
-        (peer_pb2.PeerHeader(cluster_id="cacheservice", to_node="n2"), "NODE_ID_MISMATCH"),
-    ]:
-        copies = peer_pb2.Copies(keys=["k"], versions=[1], values=[b"v"])
-        for request in (
-            peer_pb2.PeerServiceExchangeRequest(
-                forward=peer_pb2.ForwardRequest(header=header, operations=operations)
-            ),
-            peer_pb2.PeerServiceExchangeRequest(
-                replicate=peer_pb2.ReplicateRequest(header=header, copies=copies)
-            ),
-            peer_pb2.PeerServiceExchangeRequest(held=peer_pb2.HeldRequest(header=header, keys=["k"])),
-            peer_pb2.PeerServiceExchangeRequest(
-                owned=peer_pb2.OwnedRequest(
-                    header=header, batch=pb.ExchangeRequest(get=pb.GetColumns(keys=["k"]))
-                )
-            ),
-        ):
-            assert from_status((await asked(peer, request)).error).reason == reason
     member = cluster_pb2.Member(
         node_id="x",
         address="127.0.0.1:1",
@@ -390,14 +371,13 @@ async def test_peers_that_mean_somebody_else_are_refused(channel: grpc.aio.Chann
 
 async def test_one_bad_operation_of_a_peer_does_not_spoil_the_others(channel: grpc.aio.Channel) -> None:
     peer: Any = PeerServiceStub(channel)
-    header = peer_pb2.PeerHeader(cluster_id="cacheservice", to_node="n1")
     operations = [
         peer_pb2.Operation(set=pb.SetRequest(key="k", value=b"v")),
         peer_pb2.Operation(get=pb.GetRequest()),
         peer_pb2.Operation(),
         peer_pb2.Operation(get=pb.GetRequest(key="k")),
     ]
-    forward = peer_pb2.ForwardRequest(header=header, operations=operations)
+    forward = peer_pb2.ForwardRequest(operations=operations)
     response = await asked(peer, peer_pb2.PeerServiceExchangeRequest(request_id=7, forward=forward))
     assert (response.request_id, response.ring_epoch > 0) == (7, True)
     answer = response.forward
@@ -433,7 +413,6 @@ async def test_an_offer_does_not_become_younger_by_arriving_late(
     await cache.Get(pb.GetRequest(key="k"))
     # Only one minute of its hour is left.
     request = peer_pb2.PeerServiceExchangeRequest(timeout_ms=3_600_000, deadline_ms=clock_ms() + 60_000)
-    request.offer.header.cluster_id, request.offer.header.to_node = "cacheservice", "n1"
     request.offer.copies.CopyFrom(peer_pb2.Copies(keys=["k"], versions=[1], values=[b"old"]))
     assert not (await asked(PeerServiceStub(channel), request)).HasField("error")
     assert (await cache.Get(pb.GetRequest(key="k"))).value == b"new"

@@ -12,6 +12,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import StatusCode
 
 from cacheservice.certificates import Certificates, Tls
+from cacheservice.membership import PROTOCOL
 from cacheservice.rpc.server import Method
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
 from tests.certificates import NAME
@@ -79,7 +80,11 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("ClusterService/WatchTopology", {}, KNOWN),
     ("PeerService/Exchange", {}, NODES),
     ("PeerService/Gossip", {}, NODES),
-    ("PeerService/Lifeline", {"header": {"cluster_id": "cacheservice", "to_node": "n1"}}, NODES),
+    (
+        "PeerService/Lifeline",
+        {"header": {"cluster_id": "cacheservice", "to_node": "n1", "protocol": PROTOCOL}},
+        NODES,
+    ),
     ("RegionService/Synchronize", {"from_region": "us"}, NODES | REGIONS),
     ("RegionService/Synchronize", {"from_region": "ap"}, NODES),
     ("Health/Check", {}, ALL),

@@ -17,6 +17,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.rpc.channel import node_connector
 from cacheservice.rpc.http2.calls import ConnectFailed
 from cacheservice.server.auth.rules import Rules
+from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import PEER_EXCHANGE
 from tests.certificates import NAME, Authority, settings_of
@@ -114,13 +115,16 @@ async def test_a_node_cannot_ask_as_another(
     answers: asyncio.Queue[bytes] = asyncio.Queue()
     connector = node_connector(1_000_000, Certificates(identity("n3.nodes.test")))
     call = await connector.open(address_of(one), PEER_EXCHANGE, answers.put_nowait, lambda: None, 20)
-    for kind in peer_pb2.PeerServiceExchangeRequest.DESCRIPTOR.oneofs_by_name["request"].fields:
+    for kind in one._peer._exchange.calls:
         for sender in ("n3", "n2", ""):
-            request = peer_pb2.PeerServiceExchangeRequest(timeout_ms=60_000)
-            getattr(request, kind.name).header.from_node = sender
+            request = PeerHeaders("another", sender).envelope("n1")
+            getattr(request, kind).SetInParent()
             call.stream.send(request.SerializeToString())
             answer = peer_pb2.PeerServiceExchangeResponse.FromString(await answers.get())
             assert ("certificate for node n3" in answer.error.message) == (sender != "n3")
+    old = peer_pb2.PeerServiceExchangeRequest(held=peer_pb2.HeldRequest())
+    call.stream.send(old.SerializeToString())
+    assert "protocol" in peer_pb2.PeerServiceExchangeResponse.FromString(await answers.get()).error.message
     await call.close()
 
 

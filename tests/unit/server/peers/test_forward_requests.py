@@ -18,9 +18,9 @@ async def test_each_request_has_its_own_way_whatever_the_one_before_had() -> Non
     def kind_of(node_id: str, hops_left: int, caller: str) -> tuple[str, str]:
         CALLER.set(caller)
         request = requests.of(node_id, [Get("key")], hops_left, 100, alone=False)
-        sent = request.to_request(request.rows).forward
+        sent = request.to_request(request.rows)
         assert (sent.header.to_node, sent.header.caller) == (node_id, caller)
-        assert sent.hops_left == hops_left
+        assert sent.forward.hops_left == hops_left
         return node_id, request.kind
 
     for one, other in product(WAYS, WAYS):

@@ -10,9 +10,9 @@ import grpc
 import pytest
 
 from cacheservice.errors import ProtocolMismatch
-from cacheservice.membership import PROTOCOL, Member
+from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL, Member
 from cacheservice.server.codecs import gossip as gossip_codec
-from cacheservice.server.peers import gossip
+from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1.cluster_pb2 import DescribeRequest
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
@@ -97,13 +97,11 @@ async def test_a_data_request_from_a_node_with_another_ring_has_views_exchanged(
     epoch = (await cluster.Describe(DescribeRequest())).ring_epoch
 
     async def replicate(ring_epoch: int) -> None:
-        header = peer_pb2.PeerHeader(
-            cluster_id="cacheservice", from_node="n2", to_node="n1", ring_epoch=ring_epoch
-        )
+        request = PeerHeaders("cacheservice", "n2").envelope("n1")
+        request.header.ring_epoch = ring_epoch
+        request.replicate.SetInParent()
         call = peer.Exchange()
-        await call.write(
-            peer_pb2.PeerServiceExchangeRequest(replicate=peer_pb2.ReplicateRequest(header=header))
-        )
+        await call.write(request)
         await call.read()
         await call.done_writing()
 
@@ -118,10 +116,11 @@ async def test_a_data_request_from_a_node_with_another_ring_has_views_exchanged(
     assert [member.node_id for member in sync.sync.members] == ["n1", "n2"]
 
 
-async def test_a_node_that_announces_no_protocol_is_refused(start_node: StartNode) -> None:
+@pytest.mark.parametrize("protocol", [0, OLDEST_PROTOCOL - 1])
+async def test_a_node_of_an_older_protocol_is_refused(start_node: StartNode, protocol: int) -> None:
     peer: Any = PeerServiceStub(await start_node())
-    sender = gossip_codec.member_to_proto(Member("n3", "127.0.0.1:1", protocol=0))
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
+    sender = gossip_codec.member_to_proto(Member("n3", "127.0.0.1:1", protocol=protocol))
+    with pytest.raises(grpc.aio.AioRpcError, match=rf"\(protocol {protocol}\).* too far apart") as caught:
         await peer.Gossip(peer_pb2.GossipRequest(cluster_id="cacheservice", sender=sender))
     assert isinstance(from_rpc_error(caught.value), ProtocolMismatch)
 
@@ -154,7 +153,7 @@ async def test_nodes_whose_versions_are_too_far_apart_refuse_each_other(
     with pytest.raises(grpc.aio.AioRpcError, match=r"version 9\.0 \(protocol 9\)") as caught:
         await peer.Gossip(later)
     assert isinstance(from_rpc_error(caught.value), ProtocolMismatch)
-    monkeypatch.setattr(gossip, "OLDEST_PROTOCOL", 10)
+    monkeypatch.setattr("cacheservice.membership.member.OLDEST_PROTOCOL", 10)
     later.oldest_protocol = 0
     with pytest.raises(grpc.aio.AioRpcError, match="too far apart"):
         await peer.Gossip(later)

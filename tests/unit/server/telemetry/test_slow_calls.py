@@ -126,8 +126,8 @@ def test_requests_of_streams_are_described_with_what_they_ask_for() -> None:
     header = peer_pb2.PeerHeader(caller="shop")
     operation = peer_pb2.Operation(get=pb.GetRequest(key="a:1"))
     for asked, kind in (
-        (request(owned=peer_pb2.OwnedRequest(header=header, batch=batch)), "owned"),
-        (request(forward=peer_pb2.ForwardRequest(header=header, operations=[operation])), "forward"),
+        (request(header=header, owned=peer_pb2.OwnedRequest(batch=batch)), "owned"),
+        (request(header=header, forward=peer_pb2.ForwardRequest(operations=[operation])), "forward"),
     ):
         method = f"cacheservice.v1.PeerService/Exchange {kind}"
         assert describe_peer_request(asked) == (method, "a:1", "shop")
