@@ -201,7 +201,7 @@ class Disks:
                 saved = self.journals[node.node_id][-1]
                 saved.blocks.extend(blocks)
                 saved.duration_ms = clock.now_ms() - saved.taken.now_ms
-            notes.settle(journal.failure)
+            notes.complete(journal.failure)
             if journal.failure and node.node_id not in self.full:
                 await self.write(node, clock)
 

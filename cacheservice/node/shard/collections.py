@@ -169,7 +169,7 @@ def _put(
     head = expiry.next_head(shard, key, old, now, operation.ttl_ms, renews, operation.tags, token)
     head.version, head.collection = version, True
     if old is not None:
-        shard.source_versions.inherit(key, head, old.origin or old.version, now)
+        shard.source_versions.inherit(key, head, old.source_version or old.version, now)
     packed = pack_collection(head, Edit(stored.packed, parts), now, stored.now)
     start = start_of(packed, value_start(packed))
     size = count_in(packed, start)

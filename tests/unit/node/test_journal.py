@@ -345,6 +345,6 @@ async def test_an_invalidation_is_on_the_disk_if_what_it_covers_has_to_be(patter
     notes = journal.take()
     assert bool(notes.fences) is (pattern != "page:")
     journal.failure = "full"
-    notes.settle("full")
+    notes.complete("full")
     with pytest.raises(NotOnDisk, match="not on the disk of n1: full") if waits else nullcontext():
         await invalidating

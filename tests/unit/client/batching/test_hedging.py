@@ -90,9 +90,9 @@ async def test_the_first_response_counts_and_an_error_only_when_both_have_one() 
     first.receiver = race = Race.of(first.receiver, 3, [0, 1])
     second = HotReadBatch(["a", "b"], race.select([0, 1]), TIMES)
     second.select([0]).fail(Unavailable("no"))
-    second.select([1]).settle(answer(b"2"))
+    second.select([1]).complete(answer(b"2"))
     assert [future.done() for future in futures] == [False, True, False]
-    first.select([0, 1]).settle(answer(b"1", b"old"))
+    first.select([0, 1]).complete(answer(b"1", b"old"))
     assert not first.receiver.is_done
     assert second.receiver.is_done
     first.select([2]).fail(Unavailable("no"))
@@ -108,9 +108,9 @@ async def test_a_caller_of_many_keys_gets_each_once() -> None:
     first.receiver = race = Race.of(first.receiver, 2, [0, 1])
     second = HotReadBatch(["b", "a"], race.select([1, 0]), TIMES)
     assert second.is_multi_key
-    second.select([0]).settle(answer(b"2"))
+    second.select([0]).complete(answer(b"2"))
     assert not future.done()
-    first.settle(answer(b"1", b"late"))
+    first.complete(answer(b"1", b"late"))
     assert future.result() == {"a": b"1", "b": b"2"}
     second.fail(Unavailable("no"))
 

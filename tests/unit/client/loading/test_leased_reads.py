@@ -65,7 +65,7 @@ async def test_a_lease_goes_back_when_all_have_gone() -> None:
         future.cancel()
     part = batch.select([0])
     assert part.receiver.is_done
-    part.settle(answer(b"token"))
+    part.complete(answer(b"token"))
     assert returns.leases == [("a", b"token")]
     assert not futures[2].done()
 
@@ -87,13 +87,13 @@ def many(returns: Returns, *keys: str) -> tuple[asyncio.Future[dict[str, Any]], 
 async def test_leases_of_many_keys_go_back_when_the_caller_has_gone() -> None:
     returns = Returns()
     future, batches = many(returns, "a", "b", "c")
-    batches[0].settle(answer(b"1"))
+    batches[0].complete(answer(b"1"))
     future.cancel()
-    batches[1].settle(answer(b""))
+    batches[1].complete(answer(b""))
     assert returns.leases == [("a", b"1")]
     # What has not left by now never does.
     assert batches[2].receiver.is_done
-    batches[2].settle(answer(b"3"))
+    batches[2].complete(answer(b"3"))
     assert returns.leases == [("a", b"1"), ("c", b"3")]
 
 
@@ -101,7 +101,7 @@ async def test_who_gets_an_error_for_some_of_many_keys_has_the_leases_of_the_oth
     returns = Returns()
     future, batches = many(returns, "a", "b")
     batches[0].fail(Unavailable("no"))
-    batches[1].settle(answer(b"2"))
+    batches[1].complete(answer(b"2"))
     error = future.exception()
     assert isinstance(error, Unavailable)
     assert {key: found.token for key, found in error.found.items()} == {"b": b"2"}

@@ -25,7 +25,7 @@ from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.server.peers.transport import STREAMS, GrpcTransport
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
-from cacheservice.wire import from_status
+from cacheservice.wire.status import from_status
 from tests.grpcio import from_rpc_error
 from tests.unit.server.serving import address_of, channel_to, started
 
