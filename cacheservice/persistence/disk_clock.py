@@ -21,13 +21,13 @@ Uptime = Callable[[], tuple[str, int]]
 class Reading:
     """One moment on the machine's clocks and on the folder's, in milliseconds."""
 
-    clock_id: int
+    origin: int
     """Identifies the folder's clock: the wall time at which it was 0."""
     wall_ms: int
     boot_id: str = ""
     uptime_ms: int = 0
     estimated_ms: int = 0
-    """Time since the clock was 0. The wall clock has measured the outages that included a reboot."""
+    """Time since the origin. The wall clock has measured the outages that included a reboot."""
     certain_ms: int = 0
     """The part of that time which has certainly passed. Strict entries age by it."""
 
@@ -90,8 +90,8 @@ class DiskClock:
 def _continued(files: Sequence[FileTime], saved: Reading | None, now: Reading) -> Reading:
     """Returns `now` on the clock of the newest file."""
     _, begun, duration_ms = files[-1]
-    readings = [file.reading for file in files if file.reading.clock_id == begun.clock_id]
-    if saved is not None and saved.clock_id == begun.clock_id and saved.estimated_ms >= begun.estimated_ms:
+    readings = [file.reading for file in files if file.reading.origin == begun.origin]
+    if saved is not None and saved.origin == begun.origin and saved.estimated_ms >= begun.estimated_ms:
         readings.append(saved)
     last = readings[-1]
     # A reading whose wall clock was behind overstates the outage, so the lowest estimate counts.
@@ -99,16 +99,16 @@ def _continued(files: Sequence[FileTime], saved: Reading | None, now: Reading) -
     estimated_ms = min(each.estimated_ms + each.time_until(now)[0] for each in witnesses)
     return replace(
         now,
-        clock_id=last.clock_id,
+        origin=last.origin,
         estimated_ms=max(estimated_ms, last.estimated_ms, begun.estimated_ms + duration_ms),
         certain_ms=max(last.certain_ms + last.time_until(now)[1], begun.certain_ms + duration_ms),
     )
 
 
 def _time_between(file: FileTime, later: Reading) -> tuple[int, int]:
-    """Returns the estimated and the certain time. A file from another folder has its own clock."""
+    """Returns the estimated and the certain time. A file from another folder has its own origin."""
     begun = file.reading
-    if begun.clock_id == later.clock_id:
+    if begun.origin == later.origin:
         return later.estimated_ms - begun.estimated_ms, later.certain_ms - begun.certain_ms
     estimated, certain = begun.time_until(later)
     return max(estimated, file.duration_ms), max(certain, file.duration_ms)
