@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.processes import PATIENT, settled
 from tests.e2e.test_elasticity import Load, drain
 
-BASELINE = "b4dcd68c73a256cdf34240803d508e6d7a5c37ce"
+BASELINE = "aadb922eb6a6f1ff13f29cd707c0b395a3fc9b62"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
