@@ -13,6 +13,8 @@ LATE_TICKS: Final = 8
 """A node is accused once it has been late in this many more heartbeats than not."""
 HELD_TICKS: Final = 3
 """Number of heartbeats for which a late request counts, unless the next one is in time."""
+WARMING_TICKS: Final = 80
+"""Number of heartbeats for which a warming node is not judged after it has stored entries of a handoff."""
 FIRST_BACKOFF_MS: Final = 10_000
 MAX_BACKOFF_MS: Final = 320_000
 """An accusation lasts twice as long as the previous one, unless that ended this long ago."""
@@ -30,8 +32,8 @@ class _Peer:
         """Whether a request was missed since the last response."""
         self.late_for = 0
         """The heartbeats without requests for which the last verdict "late" still holds."""
-        self.takes_handoff = True
-        """False from a failed request of a handoff until the node has taken a batch of entries again."""
+        self.warming_for = 0
+        """What is left of WARMING_TICKS."""
         self.accused_until = 0
         self.backoff_ms = 0
 
@@ -44,6 +46,7 @@ class _Peer:
             self.is_silent = not (self.timely or self.late)
         self.score = min(max(self.score + (1 if self.late_for else -1), 0), LATE_TICKS)
         self.late_for = max(0, self.late_for - 1)
+        self.warming_for = max(0, self.warming_for - 1)
         self.timely = self.late = self.missed = 0
 
     def accuse(self, now: int) -> None:
@@ -79,10 +82,10 @@ class Lateness:
             peer.excuse()
 
     def handed_off(self, node_id: str, is_taken: bool) -> None:
-        """Records that the node has taken a batch of entries, or that a request of a handoff has failed."""
+        """Records that the node has stored entries of a handoff, or that a batch of them has failed."""
         peer = self._peers.get(node_id)
         if peer is not None:
-            peer.takes_handoff = is_taken
+            peer.warming_for = WARMING_TICKS if is_taken else 0
 
     def excuse_warming(self, node_id: str) -> None:
         """Forgets the recent requests to a node that is still receiving its entries, if it takes them.
@@ -93,7 +96,7 @@ class Lateness:
         peer = self._peers.get(node_id)
         if node_id == self._node_id:
             self.excuse_all()
-        elif peer is not None and peer.takes_handoff:
+        elif peer is not None and peer.warming_for:
             peer.excuse()
 
     def tick(self, members: Mapping[str, int], now: int) -> None:

@@ -99,13 +99,7 @@ class Transfer:
     ) -> list[Change]:
         """Returns the entries of which the node has another version, or none."""
         keys = [change.key for change in changes]
-        try:
-            held = await self._transport.held(
-                node_id, keys, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS
-            )
-        except PeerUnreachable:
-            self._agreement.lateness.handed_off(node_id, is_taken=False)
-            raise
+        held = await self._transport.held(node_id, keys, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS)
         _check_durable(node_id, held)
         await self._pace(COMPARISON_BYTES * len(keys))
         return [change for change, theirs in zip(changes, held, strict=True) if theirs != change.version]
@@ -130,7 +124,8 @@ class Transfer:
                 self._agreement.lateness.handed_off(node_id, is_taken=False)
                 await self._pace(size)
                 raise
-            self._agreement.lateness.handed_off(node_id, is_taken=True)
+            if any(held):
+                self._agreement.lateness.handed_off(node_id, is_taken=True)
             self.accepted += len(held) - held.count(0)
             if 0 in held:
                 refused += [change.key for change, version in zip(batch, held, strict=True) if not version]

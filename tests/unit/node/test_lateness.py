@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import pytest
 
-from cacheservice.node.cluster.lateness import FIRST_BACKOFF_MS, LATE_TICKS, Lateness
+from cacheservice.node.cluster.lateness import FIRST_BACKOFF_MS, LATE_TICKS, WARMING_TICKS, Lateness
 
 TICK_MS = 250
 
@@ -44,15 +44,30 @@ def test_an_accusation_lasts_twice_as_long_after_a_relapse() -> None:
         assert bool(lateness.accused) is is_still_accused
 
 
-@pytest.mark.parametrize("takes_handoff", [True, False])
-def test_a_warming_node_is_accused_only_if_its_handoff_fails(takes_handoff: bool) -> None:
+@pytest.mark.parametrize(
+    ("batches", "ticks", "accused"),
+    [
+        ([True], WARMING_TICKS, ""),
+        ([True], WARMING_TICKS + LATE_TICKS, "c"),
+        ([True, False], LATE_TICKS + 1, "c"),
+        ([], LATE_TICKS + 1, "c"),
+    ],
+    ids=["it takes entries", "it has stopped taking them", "a batch has failed", "it never got any"],
+)
+def test_a_warming_node_is_excused_while_it_takes_entries(
+    batches: list[bool], ticks: int, accused: str
+) -> None:
     lateness = Lateness("a")
     now = judge(lateness, "abc", "", ticks=1)
-    lateness.handed_off("c", is_taken=takes_handoff)
-    for _ in range(2 * LATE_TICKS):
+    for is_taken in batches:
+        lateness.handed_off("c", is_taken)
+    for _ in range(ticks):
+        lateness.answered("b", is_late=False)
+        lateness.missed("c")
         lateness.excuse_warming("c")
-        now = judge(lateness, "abc", "c", now, ticks=1)
-    assert lateness.accused == (set() if takes_handoff else {"c"})
+        now += TICK_MS
+        lateness.tick(dict.fromkeys("abc", 1), now)
+    assert lateness.accused == set(accused)
 
 
 def test_a_warming_node_does_not_accuse_itself() -> None:
