@@ -117,6 +117,19 @@ def log_strict_requirements(settings: Settings) -> None:
         _log.warning("strict consistency (%s) needs a data_dir to survive the loss of a majority", names)
 
 
+def log_inherited_losses(settings: Settings) -> None:
+    """Warns if a namespace that asks for durability inherits a setting that expires or exports its keys."""
+    for name, own in settings.namespaces.items():
+        if own.consistency == "strict" or own.journal != "none":
+            namespace = settings.namespace(name)
+            for setting, off in (("default_ttl_seconds", 0), ("max_ttl_seconds", 0), ("regions", "local")):
+                if setting not in own.model_fields_set and (value := getattr(namespace, setting)) != off:
+                    _log.warning(
+                        "the journaled or strict namespace %s inherits %s = %r; set it there, to %r for none",
+                        *(name, setting, value, off),
+                    )
+
+
 def _policy(node: Settings, namespace: str) -> NamespacePolicy:
     settings = node.namespace(namespace)
     is_strict = settings.consistency == "strict"

@@ -9,7 +9,7 @@ import pytest
 from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.server.config import InheritedSettings, Settings
-from cacheservice.server.from_settings import namespaces_of
+from cacheservice.server.from_settings import log_inherited_losses, namespaces_of
 
 REGIONS = {"region": "eu", "regions_default": "copy"}
 TOP_LEVEL: dict[str, Any] = {
@@ -43,6 +43,15 @@ def test_a_default_value_overrides_too_also_in_a_worker() -> None:
     of_worker = Settings.model_validate_json(settings.model_dump_json(exclude_unset=True))
     expected = namespaces_of(Settings(ttl_jitter=0.5)).default
     assert namespaces_of(settings).of("a:1") == namespaces_of(of_worker).of("a:1") == expected
+
+
+def test_a_strict_namespace_that_inherits_an_expiry_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    top_level = {"default_ttl_seconds": 60}
+    log_inherited_losses(settings_with(top_level, share=0.1))
+    log_inherited_losses(settings_with(top_level, consistency="strict", default_ttl_seconds=60))
+    assert not caplog.messages
+    log_inherited_losses(settings_with(top_level, consistency="strict"))
+    assert "namespace a inherits default_ttl_seconds = 60" in caplog.text
 
 
 def test_a_maximum_shortens_an_inherited_default() -> None:
