@@ -13,7 +13,7 @@ from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.node import Node
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs import export as codec
-from cacheservice.server.export import ATTEMPT_MS, from_primary
+from cacheservice.server.export import attempt_ms, from_primary
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
@@ -29,7 +29,7 @@ class ClusterScan:
         self._node = node
         self._transport = transport
         self._max_bytes = max_response_bytes // 2
-        self._attempt_ms = max(ATTEMPT_MS, node.config.forward_timeout_ms)
+        self._attempt_ms = attempt_ms(node)
 
     async def page(self, request: ScanRequest, timeout_ms: int) -> ScanResponse:
         """Returns the next page. It reads on past empty pages for half of the time. Raises like an export."""

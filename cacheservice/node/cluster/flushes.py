@@ -1,4 +1,4 @@
-"""Decides which gradual flushes the next configuration carries. See replication/flusher.py for their effect.
+"""Decides which gradual flushes the next configuration carries. See invalidation/flusher.py for their effect.
 
 A flush begins with a term and gets its `first_version`, so it covers exactly the writes of earlier terms.
 Its progress is passed on from the members' monotonic clocks. So a node whose wall clock is wrong can join

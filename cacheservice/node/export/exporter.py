@@ -186,7 +186,8 @@ class Exporter:
                     await asyncio.sleep(0)
                     if ownership.term != term or not ownership.is_serving():
                         raise NotReady("the cluster changed while a page was exported; retry")
-            self.rows += page.rows
+            if not cursor.is_scan:
+                self.rows += page.rows
 
     def _steps(self, cursor: Cursor, page: Page) -> Iterator[int]:
         """Goes through the unread ranges, and yields the number of keys that each step has handled."""
