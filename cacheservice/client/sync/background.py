@@ -17,7 +17,6 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Generic, TypeVar
-from weakref import WeakMethod
 
 from cacheservice.client.batching.abandoned import AbandonedWrites
 from cacheservice.client.client import Client
@@ -170,8 +169,8 @@ class Background:
         self._process = os.getpid()
         flights = client.loads, client.collection_loads
         self._loads = [flight.in_flight for flight in flights]
-        self.reconnect: WeakMethod[Callable[[], object]] | None = None
-        """The SyncClient's method that replaces this instance once it has stopped."""
+        self.reconnect: Callable[[], object] = lambda: None
+        """Has the SyncClient, if it still exists, replace this instance once it has stopped."""
         self._lock = threading.RLock()
         """Reentrant, because a signal handler may fork the process while its thread begins a call."""
         self._waiting: deque[ThreadCall[Any]] = deque()
@@ -275,8 +274,8 @@ class Background:
 
     def resume(self) -> None:
         """Starts a successor if some work cannot wait for the next call."""
-        if self._must_go_on() and self.reconnect is not None and (reconnect := self.reconnect()):
-            reconnect()
+        if self._must_go_on():
+            self.reconnect()
 
     def _must_go_on(self) -> bool:
         """Whether there are leases of running loaders to renew, or invalidations to repeat."""

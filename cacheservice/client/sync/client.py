@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
-from weakref import WeakMethod, finalize
+from weakref import finalize, ref
 
 from cacheservice.client.client import Client, Routing, with_members
 from cacheservice.client.collections.collection import Member
@@ -538,5 +538,7 @@ class SyncClient(SyncCommands[Value]):
                     self._finalizer.detach()
                 self._finalizer = finalize(self._parent or self, background.stop_soon)
                 self._finalizer.atexit = False
-                background.reconnect = WeakMethod((self._parent or self)._connect)
+                # Not a WeakMethod, whose callback can print an error while the interpreter exits.
+                owner = ref(self._parent or self)
+                background.reconnect = lambda: None if (client := owner()) is None else client._connect()
             return background
