@@ -92,6 +92,8 @@ class GrpcioServer:
 
     def bind(self, host: str, port: int) -> int:
         _check_free(host, port)
+        if not port:  # For a name, grpcio may choose a port that is free on only one of its addresses.
+            host = str(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][4][0])
         address, certificates = join_address(host, port), self._options.certificates
         try:
             if certificates is None:
