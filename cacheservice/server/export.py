@@ -23,7 +23,7 @@ _MIN_ROW_BYTES = 8
 T = TypeVar("T")
 
 
-def attempt_ms(node: Node) -> int:
+def page_timeout_ms(node: Node) -> int:
     """Returns how long another node may take for a page."""
     return max(ATTEMPT_MS, node.config.forward_timeout_ms)
 
@@ -39,7 +39,7 @@ async def from_primary(
         await node.listing.configuration(deadline)
         try:
             return await ask(
-                node.exporter.next_node(cursor), min(attempt_ms(node), max(1, deadline - node.now_ms()))
+                node.exporter.next_node(cursor), min(page_timeout_ms(node), max(1, deadline - node.now_ms()))
             )
         except (PeerUnreachable, NotReady) as error:
             if deadline - node.now_ms() <= 2 * RETRY_MS:

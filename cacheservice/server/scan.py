@@ -13,7 +13,7 @@ from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.node import Node
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs import export as codec
-from cacheservice.server.export import attempt_ms, from_primary
+from cacheservice.server.export import from_primary, page_timeout_ms
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
@@ -29,7 +29,7 @@ class ClusterScan:
         self._node = node
         self._transport = transport
         self._max_bytes = max_response_bytes // 2
-        self._attempt_ms = attempt_ms(node)
+        self._page_timeout_ms = page_timeout_ms(node)
 
     async def page(self, request: ScanRequest, timeout_ms: int) -> ScanResponse:
         """Returns the next page. It reads on past empty pages for half of the time. Raises like an export."""
@@ -103,7 +103,7 @@ class ClusterScan:
         position, index = divmod(place, len(names))
         page = ScanResponse(ring_epoch=fingerprint)
         while index < len(names) and len(page.entries) < request.page_size:
-            timeout_ms = max(1, min(self._attempt_ms, (deadline - self._node.now_ms()) // 2))
+            timeout_ms = max(1, min(self._page_timeout_ms, (deadline - self._node.now_ms()) // 2))
             if names[index] == self._node.node_id:
                 part = await self.local_page_at(request, term, position, timeout_ms)
             else:
