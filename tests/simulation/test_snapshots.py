@@ -8,6 +8,8 @@ from itertools import compress
 
 import pytest
 
+from cacheservice.clock import Clock
+from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Increment, Set, SetResult
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
@@ -121,6 +123,26 @@ def test_what_was_there_is_there_after_all_nodes_were_stopped(seed: int, away: f
             assert await read(node) == [b"new"] * len(KEYS)
 
     simulate(seed, 4, story)
+
+
+@pytest.mark.parametrize("returning", [("n1", "n2"), ("n1", "n3"), ("n2", "n3")])
+def test_the_last_node_to_stop_does_not_outdate_the_snapshots_of_the_others(
+    returning: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(world: World) -> None:
+        write_snapshot = world.disks.write
+
+        async def write_slowly(node: Node, clock: Clock) -> None:
+            await asyncio.sleep(int(node.node_id.removeprefix("n")))
+            await write_snapshot(node, clock)
+
+        await write(world, KEYS, b"v")
+        monkeypatch.setattr(world.disks, "write", write_slowly)
+        await stop_all(world, pause=0)
+        await start_all(world, returning, pause=0)
+        assert await read(world.nodes[returning[0]]) == [b"v"] * len(KEYS)
+
+    simulate(0, 3, story)
 
 
 def test_a_replica_confirms_no_write_once_its_final_snapshot_may_have_begun() -> None:

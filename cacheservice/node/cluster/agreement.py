@@ -661,7 +661,8 @@ class Agreement:
                 and self._participants.isdisjoint(self.unreachable)
                 and self._clock.now_ms() < self._promised_at + steps * self._step_timeout_ms()
             )
-            if self._takes_part() and not is_others_turn:
+            # While all nodes stop, the slowest would exclude the others, and so outdate their snapshots.
+            if self._takes_part() and self._peers.view.ring.members and not is_others_turn:
                 await self._review()
 
     def _own_bits(self) -> int:
