@@ -1,4 +1,8 @@
-"""Writes the journal with group commit, in a background thread."""
+"""Writes the journal with group commit, in a background thread, and judges the disk by its commits.
+
+A disk whose commits keep being late is *slow*: it loses nothing, so writes wait for it. After an error, or a
+commit that hangs, it has *failed*: records are lost, so writes that must be durable are refused.
+"""
 
 from __future__ import annotations
 

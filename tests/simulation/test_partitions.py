@@ -353,7 +353,7 @@ def test_an_invalidation_is_not_applied_without_the_holders_of_journaled_keys(is
         key, coordinator = key_of(world, "n2", "n3"), world.nodes["n1"]
         await call(world, "n2", Set(key, b"old", tags=("t",)))
         sender: Any = coordinator.node.invalidations.sender
-        send = sender.send
+        send = sender.send_now
 
         def lose_holders() -> None:
             isolate(world, "n2")
@@ -364,7 +364,7 @@ def test_an_invalidation_is_not_applied_without_the_holders_of_journaled_keys(is
             return send(*arguments[:2], 1_000)
 
         if is_midway:
-            sender.send = send_without_holders
+            sender.send_now = send_without_holders
         else:
             lose_holders()
         with pytest.raises(Unavailable, match="start the missing nodes") as raised:

@@ -150,7 +150,8 @@ class Agreement:
         self._timeout_ms = timeout_ms
         self._vote = Vote() if storage is None else storage.vote
         self._is_vote_saved = True
-        self._late_save: asyncio.Future[bool] | None = None
+        self._overdue_save: asyncio.Future[bool] | None = None
+        """The last save that exceeded SAVE_MS. Unlike `Disk.is_slow`, it gets no node excluded."""
         self._promised_at = -_INFINITE_MS
         self._participants: frozenset[str] = frozenset()
         """The participants of the promised term. Only their writes are still stored."""
@@ -327,19 +328,22 @@ class Agreement:
         return next((place for place in ring if place.node_id == self._node_id), None)
 
     async def _save(self) -> None:
-        """Saves the vote. No node serves meanwhile, so a disk that is known to hang is not waited for."""
+        """Saves the vote. No node serves meanwhile, so it does not wait behind a save that is overdue.
+
+        The journal's health cannot decide that: it is known only after seconds, and there may be no journal.
+        """
         if self._storage is None:
             return
         saving = asyncio.ensure_future(self._storage.save(self._vote))
         self._keep(saving)
-        if not self._is_disk_stuck():
+        if not self._is_save_overdue():
             await asyncio.wait((saving,), timeout=SAVE_MS / 1_000)
             if not saving.done():
-                self._late_save = saving
+                self._overdue_save = saving
         self._is_vote_saved = saving.done() and saving.result()
 
-    def _is_disk_stuck(self) -> bool:
-        return self._late_save is not None and not self._late_save.done()
+    def _is_save_overdue(self) -> bool:
+        return self._overdue_save is not None and not self._overdue_save.done()
 
     def _commit(self, term: int) -> None:
         """Adopts the accepted configuration, if `term`, which is known to be committed, is its term."""
@@ -443,7 +447,7 @@ class Agreement:
         # It is no event when slow or full disks recover their quorum, or the last unsent change leaves.
         current = self._ownership.configuration
         if tick % QUORUM_RETRY_TICKS == 0 and (current.unsent_to or not current.has_all_quorums):
-            if not (self._is_vote_saved or self._is_disk_stuck()):
+            if not (self._is_vote_saved or self._is_save_overdue()):
                 self._keep(asyncio.create_task(self._save()))
             self._needs_review.set()
 

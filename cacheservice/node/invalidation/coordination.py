@@ -332,10 +332,11 @@ class Invalidations:
         send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
         others = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
         sweep, term = self._remove(fences), self._ownership.term
-        remote = await self.sender.send(others, fences, send_timeout_ms)
+        remote = await self.sender.send_now(others, fences, send_timeout_ms)
         failed = [node_id for node_id in others if node_id not in remote]
         while late := await self._until_excluded(failed, max(give_up_at, announcement.closed_at), term):
-            remote |= await self.sender.send(late, fences, max(1, (deadline - self._clock.now_ms()) // 2))
+            send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
+            remote |= await self.sender.send_now(late, fences, send_timeout_ms)
             failed = [node_id for node_id in failed if node_id not in remote]
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)

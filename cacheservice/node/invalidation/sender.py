@@ -1,7 +1,8 @@
 """Gets fences to the other nodes, and knows which of them still lack some.
 
-An invalidation sends only its own fences, so its count is exact and it waits for no other's sweep. All else
-that a peer may lack is in that peer's backlog, which one task sends in batches.
+`send_now` serves a client that waits. It bypasses the backlogs, so that the count of removed entries is the
+client's own, and no other sweep delays it. All else that a peer may lack is in that peer's backlog, which
+`send_backlogs` delivers in batches.
 
 A peer has caught up once it has what was in its backlog when the term began. Fences that a member misses
 later need not count: their invalidation is acknowledged only after another term has excluded that member.
@@ -100,7 +101,7 @@ class FenceSender:
         """Returns the nodes that have not caught up."""
         return [node_id for (node_id, _), backlog in self._backlogs.items() if backlog.due]
 
-    async def send(self, node_ids: list[str], fences: list[Fence], timeout_ms: int) -> dict[str, Applied]:
+    async def send_now(self, node_ids: list[str], fences: list[Fence], timeout_ms: int) -> dict[str, Applied]:
         """Returns the response of each node that has applied the fences.
 
         All other nodes get the fences later, even if the caller is cancelled.
