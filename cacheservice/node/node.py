@@ -23,6 +23,7 @@ from cacheservice.node.export.listing import Listing
 from cacheservice.node.forwarder import Forwarder
 from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.invalidation.sender import FenceSender
+from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.handoff import Handoff
@@ -157,6 +158,7 @@ class Node:
         )
         self.coordinator = Coordinator(shard, ownership, self.router, transport, self.primary, self.forwarder)
         self.lease_waits = self.forwarder.lease_waits
+        self._observer = ClusterObserver()
         self.regions: Regions | None = None
         if config.regions is not None and config.regions.peers:
             assert region_transport is not None
@@ -174,7 +176,7 @@ class Node:
                 lambda: self.reconciliation.is_pending,
             )
             self.primary.observer = self.replica.observer = self.regions.recorder
-            self.invalidations.in_all_regions = self.regions.fences.invalidate
+            self._observer = self.invalidations.observer = self.regions
         self._update_drained()
 
     def now_ms(self) -> int:
@@ -299,7 +301,7 @@ class Node:
         has_backlog = (
             replicator.hints
             or self.reconciliation.is_pending
-            or (self.regions is not None and self.regions.outbox_replication.has_backlog)
+            or self._observer.has_backlog
             or not ownership.configuration.members.isdisjoint(self.invalidations.sender.lacking())
             or self.flusher.is_behind
             or (replicator.writes_in_flight and not ownership.is_serving())
@@ -314,7 +316,7 @@ class Node:
             dropped_hints,
             self.reconciliation.has_gap,
             has_failing_disk=(is_failing or is_slow) and not self.reconciliation.is_pending,
-            unsent_to=frozenset() if self.regions is None else self.regions.unsent_to(),
+            unsent_to=self._observer.unsent_to(),
             flushes=self.flusher.report(),
         )
 
@@ -344,8 +346,7 @@ class Node:
         has_served = ownership.served_under.term > 0
         diverged_at = self.reconciliation.term_began()
         repeated = self.invalidations.repeat(diverged_at) if diverged_at > SEPARATELY_FOUNDED else []
-        if self.regions is not None:
-            self.regions.term_began(before, has_served=has_served, repeated=repeated)
+        self._observer.term_began(before, has_served=has_served, repeated=repeated)
         self.replicator.term_began(is_unbroken)
         self.replica.term_began(is_new_handoff)
         self.handoff.term_began(before)

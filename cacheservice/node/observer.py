@@ -1,12 +1,16 @@
-"""The seam for a feature that follows the writes of clients, as replication between regions does."""
+"""The seam for a feature that follows what clients change, as replication between regions does."""
 
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+from mypy_extensions import mypyc_attr
+
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.operations import Change, Transaction, Write
+from cacheservice.node.shard.tombstones import Fence, FenceKind, InvalidationResult
 
 
 class CommitObserver:
@@ -38,3 +42,31 @@ class CommitObserver:
 
     def received(self, primary: str, changes: Sequence[Change]) -> None:
         """Gets the changes that this node has received as a replica."""
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class ClusterObserver:
+    """Like `CommitObserver`, for what concerns all nodes: terms, and invalidations by tag or prefix."""
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether other members still lack something, so that this node has not caught up."""
+        return False
+
+    def unsent_to(self) -> frozenset[str]:
+        """Returns `Progress.unsent_to`."""
+        return frozenset()
+
+    def term_began(self, before: Configuration, *, has_served: bool, repeated: Sequence[Fence]) -> None:
+        """`has_served`: this node or its disk was a member before. `repeated` is `Invalidations.repeat`."""
+
+    def invalidate(
+        self,
+        kind: FenceKind,
+        patterns: list[str],
+        timeout_ms: int,
+        over_ms: int,
+        invalidate_here: Callable[[FenceKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]],
+    ) -> Coroutine[Any, Any, InvalidationResult]:
+        """Executes a client's invalidation. A feature may take its own steps around `invalidate_here`."""
+        return invalidate_here(kind, patterns, timeout_ms, over_ms)

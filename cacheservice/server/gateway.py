@@ -18,7 +18,7 @@ from cacheservice.node.budgets import UNRESTRICTED, BudgetedTable, Budgets, text
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
-from cacheservice.node.invalidation.coordination import InvalidationResult, before_fence
+from cacheservice.node.invalidation.coordination import before_fence
 from cacheservice.node.node import Node
 from cacheservice.node.operations import (
     TO_LOAD,
@@ -36,7 +36,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import FenceKind, InvalidationResult
 from cacheservice.node.tasks import resolve
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import MAX_CACHED, Access, Caller

@@ -34,6 +34,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.invalidation.flusher import Flusher
 from cacheservice.node.invalidation.sender import FenceSender
+from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
@@ -43,6 +44,7 @@ from cacheservice.node.shard.tombstones import (
     Applied,
     Fence,
     FenceKind,
+    InvalidationResult,
     covered_policies,
     plain_kind,
     spares,
@@ -55,16 +57,6 @@ MAX_SYNC_MS = 10_000
 CONCURRENT_SWEEPS = 32
 """Sweeps that one request runs at a time. Each takes turns of the event loop, which are slow under load."""
 _DURABLE_KINDS = {FenceKind.TAG: FenceKind.DURABLE_TAG, FenceKind.PREFIX: FenceKind.DURABLE_PREFIX}
-
-
-@dataclass(frozen=True, slots=True)
-class InvalidationResult:
-    """Result of an invalidation."""
-
-    removed: int
-    """Removed entries, each counted only by its primary."""
-    unreachable: tuple[str, ...]
-    """Nodes that may still hold some entries; they get the fence as soon as they respond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +102,7 @@ class Invalidations:
     ) -> None:
         self.sender = sender
         self.flusher = Flusher(shard, clock, ownership, agreement, self._remove)
-        self.in_all_regions: (
-            Callable[[FenceKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]] | None
-        ) = None
-        """`RegionFences.invalidate`; None unless there are other regions."""
+        self.observer = ClusterObserver()
         self._forward_timeout_ms = forward_timeout_ms
         self._ownership = ownership
         self._agreement = agreement
@@ -183,15 +172,12 @@ class Invalidations:
         """
         self._ownership.has_clients = True
         patterns = [patterns] if isinstance(patterns, str) else list(patterns)
-        prefixes = patterns if kind is FenceKind.PREFIX else [""]
-        if self.in_all_regions is not None and any(map(self._shard.namespaces.region_modes, prefixes)):
-            return self.in_all_regions(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
-        return self.invalidate_here(kind, patterns, timeout_ms, over_ms)
+        return self.observer.invalidate(kind, patterns, timeout_ms, over_ms, self.invalidate_here)
 
     def invalidate_here(
         self, kind: FenceKind, patterns: list[str], timeout_ms: int, over_ms: int = 0
     ) -> Coroutine[Any, Any, InvalidationResult]:
-        """Like `invalidate`, but no other region learns of it."""
+        """Like `invalidate`, but the observer does not learn of it."""
         deadline = self._clock.now_ms() + timeout_ms
         if over_ms:
             return self._flush(kind, patterns, over_ms, timeout_ms, deadline)

@@ -27,14 +27,14 @@ from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.peers import attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.invalidation.coordination import InvalidationResult, Invalidations
+from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.region_messages import Action, Request
 from cacheservice.node.region_rows import GAP, PREFIX, TAG, Row
 from cacheservice.node.regions.arrival import is_repetition
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, Members
 from cacheservice.node.regions.outbox.outbox import Outbox
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import FLUSHED_KINDS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import FLUSHED_KINDS, Fence, FenceKind, InvalidationResult
 
 RETRY_MS = 100
 

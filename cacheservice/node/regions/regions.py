@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
+from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument, NotReady
@@ -15,6 +16,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.invalidation.coordination import Invalidations
+from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
 from cacheservice.node.region_messages import (
@@ -39,7 +41,7 @@ from cacheservice.node.regions.outbox_replication import OutboxReplication
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.shard.tombstones import Fence, FenceKind, InvalidationResult
 from cacheservice.node.tasks import resolve
 
 _log = logging.getLogger(__name__)
@@ -51,7 +53,7 @@ MAX_UNLISTED = 8
 """Number of regions that rows may name although they are no peers, as after the removal of one."""
 
 
-class Regions:
+class Regions(ClusterObserver):
     """One node's part in the replication between regions. `run` must run in the background all the time."""
 
     def __init__(
@@ -90,7 +92,7 @@ class Regions:
         self.recorder = Recorder(shard, clock, outbox, self.outbox_replication.backups)
         self._comparison = Comparison(shard, clock, outbox, members, links, invalidations, self._authority)
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
-        self.fences = RegionFences(shard, clock, outbox, members, agreement, invalidations, warming.begin)
+        self._fences = RegionFences(shard, clock, outbox, members, agreement, invalidations, warming.begin)
         self._senders = [
             Sender(
                 shard,
@@ -120,7 +122,6 @@ class Regions:
                 tasks.create_task(sender.run())
 
     def term_began(self, before: Configuration, *, has_served: bool, repeated: Sequence[Fence]) -> None:
-        """`has_served`: this node or its disk was a member before. `repeated` is `Invalidations.repeat`."""
         current = self._ownership.configuration
         self._authority.term_began(before, current)
         is_first = self._ownership.joined > 0 and not self._has_joined
@@ -140,16 +141,34 @@ class Regions:
         elif is_lost and not before.is_moving:
             _log.warning("other regions may lack the changes that the lost nodes made in their last second")
         self.outbox_replication.term_began(before)
-        self.fences.repeat(repeated)
+        self._fences.repeat(repeated)
         if is_founder or is_lost:
             for peer in self.outbox.peers:
                 self._warming.begin(peer.name)
+
+    def invalidate(
+        self,
+        kind: FenceKind,
+        patterns: list[str],
+        timeout_ms: int,
+        over_ms: int,
+        invalidate_here: Callable[[FenceKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]],
+    ) -> Coroutine[Any, Any, InvalidationResult]:
+        """Also queues the invalidation for the other regions, unless it covers only local namespaces."""
+        prefixes = patterns if kind is FenceKind.PREFIX else [""]
+        if any(map(self._shard.namespaces.region_modes, prefixes)):
+            return self._fences.invalidate(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
+        return invalidate_here(kind, patterns, timeout_ms, over_ms)
+
+    @property
+    def has_backlog(self) -> bool:
+        return self.outbox_replication.has_backlog
 
     @property
     def is_empty(self) -> bool:
         """Whether this node knows that it holds no change that another region lacks, even as a replica."""
         has_rows = self.outbox_replication.backups.size or any(each.rows for each in self.status())
-        return (self._has_joined or self.was_empty) and not (has_rows or self.outbox_replication.has_backlog)
+        return (self._has_joined or self.was_empty) and not (has_rows or self.has_backlog)
 
     def unsent_to(self) -> frozenset[str]:
         """Returns the regions that have lacked a change of this node for UNSENT_MS.
@@ -180,7 +199,7 @@ class Regions:
             if request.action is Action.PULL:
                 return await self._warming.serve(request)
             if is_for_all:
-                response = Response(await self.fences.apply(request.rows, timeout_ms))
+                response = Response(await self._fences.apply(request.rows, timeout_ms))
             else:
                 response = await self._members.route(request, timeout_ms // 2)
         except PeerUnreachable as failure:

@@ -6,6 +6,7 @@ A tombstone stands for a single key, a fence for all entries with a tag or prefi
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from enum import IntEnum
 from itertools import islice
 from typing import NamedTuple, assert_never
@@ -253,6 +254,16 @@ class Applied(NamedTuple):
     """Set if its disk fails, and may still have covered entries with `journal = "write"`."""
     is_unsaved: bool = False
     """Whether a disk error kept the fences out of its journal, even if they cover no entry there."""
+
+
+@dataclass(frozen=True, slots=True)
+class InvalidationResult:
+    """Result of an invalidation."""
+
+    removed: int
+    """Removed entries, each counted only by its primary."""
+    unreachable: tuple[str, ...]
+    """Nodes that may still hold some entries; they get the fence as soon as they respond."""
 
 
 def covered_policies(fence: Fence, namespaces: Namespaces) -> list[NamespacePolicy]:

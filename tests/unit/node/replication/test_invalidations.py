@@ -10,11 +10,10 @@ from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.invalidation import coordination
 from cacheservice.node.invalidation import sender as fence_sender
-from cacheservice.node.invalidation.coordination import InvalidationResult
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FENCE_BYTES, Applied, Fence, FenceKind
+from cacheservice.node.shard.tombstones import FENCE_BYTES, Applied, Fence, FenceKind, InvalidationResult
 from cacheservice.store import Entry
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster, key_owned_by
 
