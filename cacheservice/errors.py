@@ -49,7 +49,7 @@ from typing import Any, ClassVar
 INVALIDATION_KEY = "invalidation"
 """The metadata key with the outcome of a failed attempt to invalidate. Without it, the outcome is unknown."""
 REFUSED = "refused"
-"""The attempt has made no fence that covers strict or journaled keys."""
+"""The attempt has made no range tombstone that covers strict or journaled keys."""
 APPLIED = "applied"
 """All members have executed the attempt, and they have a quorum."""
 RETRY_KEY = "retry"

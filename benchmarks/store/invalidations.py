@@ -30,11 +30,11 @@ def main() -> None:
         servers.cacheservice() as first,
         servers.cacheservice() as second,
         SyncClient(first) as plain,
-        SyncClient(second) as fenced,
+        SyncClient(second) as swept,
     ):
         for number in range(options.prefixes):
-            fenced.invalidate_prefix(f"tenant:{number}:")
-        rounds = [(microseconds_a_write(plain), microseconds_a_write(fenced)) for _ in range(options.rounds)]
+            swept.invalidate_prefix(f"tenant:{number}:")
+        rounds = [(microseconds_a_write(plain), microseconds_a_write(swept)) for _ in range(options.rounds)]
     without, with_them = map(median, zip(*rounds, strict=True))
     print(
         f"{without:.1f} us a write, {with_them:.1f} after the invalidations: {with_them / without:.2f} times"

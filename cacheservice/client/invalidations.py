@@ -1,7 +1,7 @@
 """Repeats invalidations of unknown outcome, while the client's later writes wait.
 
-A coordinator that fails midway may be the only node with the fence, and spread it when it returns. A repeat
-leaves that fence nothing to remove. See "Failed invalidations" in docs/design/replication.md.
+A coordinator that fails midway may be the only node with the range tombstone, and spread it when it returns.
+A repeat leaves it nothing to remove. See "Failed invalidations" in docs/design/replication.md.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Invalidation:
     tags: frozenset[str]
     over: float = 0
     is_in_doubt: bool = False
-    """Whether an attempt may have left a fence on only some nodes."""
+    """Whether an attempt may have left a range tombstone on only some nodes."""
     live_until: float = 0
     """The time at which all attempts without a response have expired."""
     is_paused: bool = False

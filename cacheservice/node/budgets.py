@@ -1,7 +1,7 @@
 """Bounds the memory that callers share on a node, and charges each byte to an account.
 
 Each kind of shared state has a `Budget`. State that a caller holds open (a stream, a wait, a queue) is
-refused beyond `Budget.room`. State that outlives a call (a tombstone, a fence, a lease) is kept in a
+refused beyond `Budget.room`. State that outlives a call (a tombstone, a lease) is kept in a
 `BudgetedTable`, which evicts from the largest account. Either way one application cannot displace the others.
 """
 

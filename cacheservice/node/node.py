@@ -22,7 +22,7 @@ from cacheservice.node.export.exporter import Exporter
 from cacheservice.node.export.listing import Listing
 from cacheservice.node.forwarder import Forwarder
 from cacheservice.node.invalidation.coordination import Invalidations
-from cacheservice.node.invalidation.sender import FenceSender
+from cacheservice.node.invalidation.sender import RangeTombstoneSender
 from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
@@ -116,7 +116,9 @@ class Node:
             clock,
             ownership,
             agreement,
-            FenceSender(shard.fences, transport, peers, ownership, agreement, replicator.hints.record_gap),
+            RangeTombstoneSender(
+                shard.range_tombstones, transport, peers, ownership, agreement, replicator.hints.record_gap
+            ),
             config.forward_timeout_ms,
         )
 
@@ -276,16 +278,16 @@ class Node:
     @property
     def is_restoring(self) -> bool:
         """Whether a snapshot is being read. The handoff waits for its end."""
-        return self.shard.fences.keeps_all or self.shard.tombstones.is_retaining
+        return self.shard.range_tombstones.keeps_all or self.shard.tombstones.is_retaining
 
     def begin_restoring(self) -> None:
         """Pauses the handoff. Call it before restoring a snapshot, outside the ring."""
-        self.shard.fences.keeps_all = True
+        self.shard.range_tombstones.keeps_all = True
         self.shard.completions.restoring()
 
     def serve_restored(self, until: int) -> None:
         """Prepares to serve while the rest of a snapshot, taken at version `until`, is read."""
-        self.shard.fences.keeps_all = False
+        self.shard.range_tombstones.keeps_all = False
         self.shard.tombstones.retain(until)
 
     def end_restoring(self) -> None:
@@ -305,7 +307,7 @@ class Node:
             or not ownership.configuration.members.isdisjoint(self.invalidations.sender.lacking())
             or self.flusher.is_behind
             or (replicator.writes_in_flight and not ownership.is_serving())
-            # The disk may lack fences from the time in which this node was excluded.
+            # The disk may lack range tombstones from the time in which this node was excluded.
             or self.invalidations.is_syncing
             or (is_failing and ownership.stale_below and ownership.configuration.is_lagging)
         )

@@ -10,7 +10,7 @@ from mypy_extensions import mypyc_attr
 
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.operations import Change, Transaction, Write
-from cacheservice.node.shard.tombstones import Fence, FenceKind, InvalidationResult
+from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind, RangeTombstone
 
 
 class CommitObserver:
@@ -57,16 +57,18 @@ class ClusterObserver:
         """Returns `Progress.unsent_to`."""
         return frozenset()
 
-    def term_began(self, before: Configuration, *, has_served: bool, repeated: Sequence[Fence]) -> None:
+    def term_began(
+        self, before: Configuration, *, has_served: bool, repeated: Sequence[RangeTombstone]
+    ) -> None:
         """`has_served`: this node or its disk was a member before. `repeated` is `Invalidations.repeat`."""
 
     def invalidate(
         self,
-        kind: FenceKind,
+        kind: RangeKind,
         patterns: list[str],
         timeout_ms: int,
         over_ms: int,
-        invalidate_here: Callable[[FenceKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]],
+        invalidate_here: Callable[[RangeKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]],
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Executes a client's invalidation. A feature may take its own steps around `invalidate_here`."""
         return invalidate_here(kind, patterns, timeout_ms, over_ms)

@@ -1,7 +1,7 @@
 """Blocks of rows, the unit in which snapshots and journals are written and restored.
 
-A row is a (text, bytes) pair: a key and its packed entry, a key and the version of its deletion, or a fence's
-pattern and its kind and version. This module is compiled, and has all per-row loops.
+A row is a (text, bytes) pair: a key and its packed entry, a key and the version of its deletion, or a range
+tombstone's pattern and its kind and version. This module is compiled, and has all per-row loops.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cacheservice.node.shard.disk.journal import PendingRecords
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import (
     HASH_BITS,
     CompressedEntry,
@@ -36,11 +36,11 @@ from cacheservice.store import (
     versions_of,
 )
 
-FENCES: Final = "fences"
+RANGE_TOMBSTONES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
 ENTRIES: Final = "entries"
 DROPPED: Final = "let go"
-KINDS: Final = (FENCES, DROPPED, TOMBSTONES, ENTRIES)
+KINDS: Final = (RANGE_TOMBSTONES, DROPPED, TOMBSTONES, ENTRIES)
 """Block kinds in restore order. Deletions come first, so that a deleted entry is never restored.
 
 DROPPED blocks list keys whose state the node has discarded, whatever its version, and occur only in journals.
@@ -76,7 +76,7 @@ STORE_BYTES_PER_GROUP: Final = 64 * GROUP_BYTES
 """Store capacity in bytes required per `Regrouping` group. Bounds the memory of buffered rows."""
 
 _VERSION: Final = Struct(">Q")
-_FENCE: Final = Struct(">BQ")
+_RANGE_TOMBSTONE: Final = Struct(">BQ")
 
 HeldRow: TypeAlias = "tuple[str, Packed | CompressedEntry]"
 """A key and its entry, which can be decompressed even after the store has dropped its dictionary."""
@@ -209,7 +209,7 @@ def blocks_of(records: PendingRecords) -> Iterator[SnapshotBlock]:
         entries = {key: packed for key, packed in entries.items() if key not in replaced}
         dropped = {key: version for key, version in dropped.items() if key not in replaced}
     of_kinds: tuple[tuple[str, Iterator[SnapshotRow]], ...] = (
-        (FENCES, map(fence_row, records.fences)),
+        (RANGE_TOMBSTONES, map(range_tombstone_row, records.range_tombstones)),
         (DROPPED, starmap(tombstone_row, dropped.items())),
         (REPLACED, iter(replaced.items())),
         (TOMBSTONES, starmap(tombstone_row, records.removals.items())),
@@ -274,15 +274,15 @@ def deletion_from(row: SnapshotRow) -> Change:
     return Change(key, _VERSION.unpack(data)[0], None)
 
 
-def fence_row(fence: Fence) -> SnapshotRow:
-    return fence.pattern, _FENCE.pack(fence.kind, fence.version)
+def range_tombstone_row(tombstone: RangeTombstone) -> SnapshotRow:
+    return tombstone.pattern, _RANGE_TOMBSTONE.pack(tombstone.kind, tombstone.version)
 
 
-def fence_from(row: SnapshotRow) -> Fence:
+def range_tombstone_from(row: SnapshotRow) -> RangeTombstone:
     """Decodes a snapshot or journal row into a tag or prefix invalidation."""
     pattern, data = row
-    kind, version = _FENCE.unpack(data)
-    return Fence(FenceKind(kind), pattern, version)
+    kind, version = _RANGE_TOMBSTONE.unpack(data)
+    return RangeTombstone(RangeKind(kind), pattern, version)
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,7 +326,7 @@ class SkippedEntries:
         self.by_reason: dict[str, int] = {}
         self.read = 0
         """Number of the snapshot's entries that were offered to the store, or had expired."""
-        self.has_future_fence = False
+        self.has_future_invalidation = False
         """Whether an invalidation was left out, because the clock cannot follow its version."""
 
     @property
@@ -358,7 +358,7 @@ class SkippedEntries:
                 if 0 < limit < len(packed) and len(packed) - value_start(packed) > limit:
                     self.oversized += 1
                 continue
-            if shard.fences.covers(key, packed):
+            if shard.range_tombstones.covers(key, packed):
                 continue
             part = _part(shard, key)
             if shard.namespaces.awaits_disk(key) and not shard.holds(key, change.version):

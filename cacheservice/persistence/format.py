@@ -25,9 +25,9 @@ from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import (
     ENTRIES,
-    FENCES,
     JOURNALED,
     KINDS,
+    RANGE_TOMBSTONES,
     REPLACED,
     JournalBlock,
     SnapshotBlock,
@@ -483,13 +483,13 @@ class JournalReader:
             is_torn = is_torn or not any(file.read())
         return "" if is_torn else f"its last {self.torn_bytes:,} bytes are damaged"
 
-    def fences(self) -> Iterator[SnapshotBlock]:
+    def range_tombstones(self) -> Iterator[SnapshotBlock]:
         """Yields the journal's blocks of tag and prefix invalidations."""
-        return self._blocks(fences=True)
+        return self._blocks(range_tombstones=True)
 
     def changes(self) -> Iterator[JournalBlock]:
         """Yields the journal's blocks of writes and deletions, oldest first."""
-        return ((self.header.taken, block) for block in self._blocks(fences=False))
+        return ((self.header.taken, block) for block in self._blocks(range_tombstones=False))
 
     def _read_header(self) -> JournalHeader:
         with self.path.open("rb") as file:
@@ -523,11 +523,11 @@ class JournalReader:
                         return True
         return False
 
-    def _blocks(self, *, fences: bool) -> Iterator[SnapshotBlock]:
+    def _blocks(self, *, range_tombstones: bool) -> Iterator[SnapshotBlock]:
         decompressor = ZstdDecompressor()
         for kind, data in _whole_groups(self._records()):
             is_block = kind not in (_HEADER_KIND, _CLOCK_KIND, _GROUP_KIND)
-            if is_block and (_RECORD_KINDS[kind] == FENCES) == fences:
+            if is_block and (_RECORD_KINDS[kind] == RANGE_TOMBSTONES) == range_tombstones:
                 yield SnapshotBlock(
                     _RECORD_KINDS[kind], JOURNALED, unpack_rows(decompressor.decompress(data))
                 )

@@ -26,12 +26,12 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
     CHANGED,
     ENTRIES,
-    FENCES,
     JOURNALED,
+    RANGE_TOMBSTONES,
     REPLACED,
     SkippedEntries,
     SnapshotBlock,
-    fence_row,
+    range_tombstone_row,
 )
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, number_of
@@ -66,7 +66,9 @@ class _Content:
         self.snapshot = UnsavedChanges(view[split:])
         self.since = int.from_bytes(data[_SNAPSHOT])
         """Number of the earliest snapshot that the log covered when it was opened."""
-        self.fences = list(dict.fromkeys(self.snapshot.current.fences() + self.journal.current.fences()))
+        self.range_tombstones = list(
+            dict.fromkeys(self.snapshot.current.range_tombstones() + self.journal.current.range_tombstones())
+        )
 
 
 def _boot() -> bytes:
@@ -136,8 +138,10 @@ class OutdatedEntries:
     def filter_snapshot(
         self, blocks: Iterable[SnapshotBlock], left_out: SkippedEntries
     ) -> Iterator[SnapshotBlock]:
-        """Yields the log's fences, and then the blocks without their outdated entries."""
-        yield SnapshotBlock(FENCES, 0, list(map(fence_row, self.content.fences)))
+        """Yields the log's range tombstones, and then the blocks without their outdated entries."""
+        yield SnapshotBlock(
+            RANGE_TOMBSTONES, 0, list(map(range_tombstone_row, self.content.range_tombstones))
+        )
         for block in blocks:
             current = self.filter(block)
             if self._keeps_only_local and block.kind in (ENTRIES, REPLACED):
@@ -169,8 +173,8 @@ class OutdatedEntries:
 
     def record_in(self, journal: Journal, intents: WriteIntents | None) -> None:
         """Journals the changes that the last process could not, because the next flush ends their intents."""
-        for fence in self.content.journal.current.fences():
-            journal.fenced(fence)
+        for tombstone in self.content.journal.current.range_tombstones():
+            journal.invalidated(tombstone)
         while self._journaled:
             journal.dropped(key := self._journaled.pop(), 0)
             if intents is not None:

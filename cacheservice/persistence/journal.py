@@ -286,7 +286,7 @@ class JournalFlusher:
         self._retry_at = asyncio.get_running_loop().time() + RETRY_SECONDS
 
     def _drop(self, records: PendingRecords) -> None:
-        self._stats.lost += len(records.entries) + len(records.removals) + len(records.fences)
+        self._stats.lost += len(records.entries) + len(records.removals) + len(records.range_tombstones)
         if records.size:
             self._intent_log.mark_gap()
         records.complete(self._journal.failure)

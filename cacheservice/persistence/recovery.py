@@ -37,9 +37,9 @@ from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.persistence.blocks import (
     DROPPED,
     ENTRIES,
-    FENCES,
     NO_ROOM,
     OLDER,
+    RANGE_TOMBSTONES,
     REPLACED,
     UNCERTAIN,
     JournalBlock,
@@ -48,7 +48,7 @@ from cacheservice.persistence.blocks import (
     SnapshotBlock,
     SnapshotTime,
     changes_from,
-    fence_from,
+    range_tombstone_from,
     replay_expired,
     restored_changes,
     without_expired,
@@ -182,9 +182,9 @@ async def restore(
 ) -> BackgroundRestore | None:
     """Loads snapshot blocks into a node that is not in the ring yet, then replays the journal.
 
-    `blocks` must be in restore order, and start with the journal's fences, so that invalidated entries are
-    never stored. Journaled and recent entries are always loaded; older entries get `timeout_ms`. If some
-    remain, returns a BackgroundRestore for them, which the caller must run or stop.
+    `blocks` must be in restore order, and start with the journal's range tombstones, so that invalidated
+    entries are never stored. Journaled and recent entries are always loaded; older entries get `timeout_ms`.
+    If some remain, returns a BackgroundRestore for them, which the caller must run or stop.
 
     Rejected entries are counted in `left_out`. Entries age as strict ones if they were `written_under` that
     setting; by default, the node's own settings count.
@@ -231,12 +231,12 @@ async def _store(
             if clock.now_ms() >= ends_at:
                 return block
         async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
-            if block.kind == FENCES:
-                for fence in map(fence_from, rows):
-                    if node.shard.version_above(fence.version) > fence.version:
-                        node.invalidations.record(fence)
+            if block.kind == RANGE_TOMBSTONES:
+                for tombstone in map(range_tombstone_from, rows):
+                    if node.shard.version_above(tombstone.version) > tombstone.version:
+                        node.invalidations.record(tombstone)
                     else:
-                        left_out.has_future_fence = True
+                        left_out.has_future_invalidation = True
             else:
                 changes = restored_changes(block.kind, rows, shift, taken.strict_shift, namespaces)
                 _note_tags(node, changes)
@@ -259,7 +259,7 @@ async def _replay(
     """
     has_any = False
     async for taken, block in journal:
-        if block.kind == FENCES:
+        if block.kind == RANGE_TOMBSTONES:
             continue
         has_any = True
         async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
@@ -391,16 +391,16 @@ class BackgroundRestore:
             self._may_begin.set()
 
     def _provably_current(self, changes: list[Change]) -> list[Change]:
-        """Filters out entries that might be stale without a tombstone or fence showing it."""
+        """Filters out entries that might be stale without a tombstone of either kind showing it."""
         shard = self._node.shard
         # If a clock was ahead, a stored version may exceed the versions of later writes.
         changes = [change for change in changes if change.version < self._start_version]
-        fences = shard.fences
+        range_tombstones = shard.range_tombstones
         changes = [
             change
             for change in changes
-            if (source := _source_version_in(change)) > fences.forgotten
-            or source > fences.forgotten_for(change.key, _tags_in(change))
+            if (source := _source_version_in(change)) > range_tombstones.forgotten
+            or source > range_tombstones.forgotten_for(change.key, _tags_in(change))
         ]
         if shard.leases.may_exist:
             # Restoring the entry would end the lease, and the freshly loaded value would be rejected.

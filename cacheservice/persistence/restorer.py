@@ -21,16 +21,16 @@ from cacheservice.node.rebalancing.transfer import prefetched
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
     CHANGED,
-    FENCES,
     FUTURE_VERSION,
     JOURNALED,
     NO_ROOM,
+    RANGE_TOMBSTONES,
     TOO_LARGE,
     JournalBlock,
     SkippedEntries,
     SnapshotBlock,
     SnapshotTime,
-    fence_from,
+    range_tombstone_from,
 )
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.disk_clock import DiskClock, Uptime
@@ -57,12 +57,12 @@ TYPICAL_COMPRESSION_RATIO = 4
 """Typical ratio of the entries' size in memory to their size in a snapshot."""
 
 
-def _verify_fences(blocks: Iterator[SnapshotBlock]) -> None:
-    """Raises InvalidFile for an invalidation that this version cannot apply. Fences are the first blocks."""
-    for block in takewhile(lambda block: block.kind == FENCES, blocks):
+def _verify_range_tombstones(blocks: Iterator[SnapshotBlock]) -> None:
+    """Raises InvalidFile for an invalidation that this version cannot apply. They are in the first blocks."""
+    for block in takewhile(lambda block: block.kind == RANGE_TOMBSTONES, blocks):
         try:
             for row in block.rows:
-                fence_from(row)
+                range_tombstone_from(row)
         except (ValueError, struct.error):
             raise InvalidFile("it has a kind of invalidation that only a later version can read") from None
 
@@ -116,7 +116,7 @@ class RecoveryFiles:
         return format_list(self.paths)
 
     def verify(self) -> bool:
-        """Verifies the files' checksums and fences. Raises UnusableFiles if a file is damaged or too new.
+        """Verifies the files' checksums and range tombstones. Raises UnusableFiles if damaged or too new.
 
         With skip_unusable_files, returns False instead if a file must be skipped entirely.
         """
@@ -128,10 +128,10 @@ class RecoveryFiles:
                 if isinstance(file, JournalReader):
                     damage = file.damage()
                     end = file.damaged_end()
-                    _verify_fences(file.fences())
+                    _verify_range_tombstones(file.range_tombstones())
                 else:
                     file.verify()
-                    _verify_fences(file.blocks())
+                    _verify_range_tombstones(file.blocks())
             except (InvalidFile, OSError) as error:
                 inventory.reject(file.path, error)
                 return False
@@ -179,12 +179,12 @@ class RecoveryFiles:
             self.snapshot.close()
 
     def blocks(self, *, is_superseded: bool) -> Iterator[SnapshotBlock]:
-        """Yields the journals' fences, then the snapshot.
+        """Yields the journals' range tombstones, then the snapshot.
 
         If the snapshot `is_superseded`, its entries without a journal are stale, and are left out.
         """
         for journal in self.journals:
-            yield from journal.fences()
+            yield from journal.range_tombstones()
         if self.snapshot is None:
             return
         for block in self.snapshot.blocks():
@@ -443,7 +443,7 @@ class Restorer:
         )
         self._check_losses(node.shard, found)
         if len(node.shard.store) or background is not None:
-            self._check_fences(found)
+            self._check_range_tombstones(found)
         self.stats.entries = len(node.shard.store)
         self._background = background
         await in_thread(found.keep_if_partly_restored, left_out.by_reason, has_unread=background is not None)
@@ -474,9 +474,9 @@ class Restorer:
                 "or give the entries up by starting once with --skip-unusable-files true"
             )
 
-    def _check_fences(self, found: RecoveryFiles) -> None:
+    def _check_range_tombstones(self, found: RecoveryFiles) -> None:
         """Raises UnusableFiles if restored entries may have been invalidated."""
-        if self.stats.left_out.has_future_fence and not self._config.skip_unusable_files:
+        if self.stats.left_out.has_future_invalidation and not self._config.skip_unusable_files:
             raise UnusableFiles(
                 f"cannot start, because an invalidation in {found} is over ten years ahead of the clock. "
                 "Correct the clock, or ignore the invalidation with --skip-unusable-files true"

@@ -23,17 +23,17 @@ from cacheservice.node.node import Node
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.persistence.blocks import (
-    FENCES,
     JOURNALED,
     LEVELS,
     OLDER,
+    RANGE_TOMBSTONES,
     TOMBSTONES,
     BlockBuilder,
     SnapshotBlock,
     SnapshotTime,
     collect_dictionaries,
-    fence_row,
     held_rows,
+    range_tombstone_row,
     split_by_age,
     tombstone_row,
 )
@@ -63,7 +63,7 @@ AFTER_HANDOFF_SECONDS = 30.0
 RECENT_MS = TOMBSTONE_MS
 """Entries younger than this are restored before serving, because a replica's snapshot may lack them."""
 DELETIONS_PER_BLOCK = 1_000
-"""Number of tombstones or fences in a block."""
+"""Number of tombstones or range tombstones in a block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -461,7 +461,7 @@ async def capture(
     dictionaries: dict[str, Dictionary] | None = None,
     pause: Callable[[], None] = lambda: None,
 ) -> AsyncGenerator[SnapshotBlock]:
-    """Yields a shard's entries, tombstones and fences as snapshot blocks, in steps of about 0.1 ms.
+    """Yields a shard's entries, tombstones and range tombstones as snapshot blocks, in steps of about 0.1 ms.
 
     The node keeps serving. Every entry that exists throughout is in exactly one block. Deletions come last,
     so an entry that is deleted meanwhile has its tombstone in the snapshot. At most one block per hotness
@@ -502,9 +502,10 @@ async def capture(
         rows = [tombstone_row(key, version) for key, version in versions if version]
         yield SnapshotBlock(TOMBSTONES, 0, rows)
         await asyncio.sleep(0)
-    fences = [*unswept, *shard.fences]
-    for start in range(0, len(fences), DELETIONS_PER_BLOCK):
-        yield SnapshotBlock(FENCES, 0, list(map(fence_row, fences[start : start + DELETIONS_PER_BLOCK])))
+    range_tombstones = [*unswept, *shard.range_tombstones]
+    for start in range(0, len(range_tombstones), DELETIONS_PER_BLOCK):
+        part = range_tombstones[start : start + DELETIONS_PER_BLOCK]
+        yield SnapshotBlock(RANGE_TOMBSTONES, 0, list(map(range_tombstone_row, part)))
         await asyncio.sleep(0)
 
 

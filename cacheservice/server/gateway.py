@@ -18,7 +18,7 @@ from cacheservice.node.budgets import UNRESTRICTED, BudgetedTable, Budgets, text
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
-from cacheservice.node.invalidation.coordination import before_fence
+from cacheservice.node.invalidation.coordination import before_any_effect
 from cacheservice.node.node import Node
 from cacheservice.node.operations import (
     TO_LOAD,
@@ -36,7 +36,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.node.shard.tombstones import FenceKind, InvalidationResult
+from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind
 from cacheservice.node.tasks import resolve
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import MAX_CACHED, Access, Caller
@@ -63,7 +63,6 @@ __all__ = [
     "Deferred",
     "Delete",
     "Errors",
-    "FenceKind",
     "Gateway",
     "Get",
     "GetOutcome",
@@ -71,6 +70,7 @@ __all__ = [
     "InvalidationResult",
     "MaybeDeferred",
     "Operation",
+    "RangeKind",
     "Reads",
     "Release",
     "RenewResult",
@@ -297,13 +297,13 @@ class Gateway:
             self._access.require(caller, "invalidate", pattern, cost=0)
 
     def invalidate(
-        self, caller: Caller, kind: FenceKind, patterns: list[str], timeout_ms: int | None, over_ms: int = 0
+        self, caller: Caller, kind: RangeKind, patterns: list[str], timeout_ms: int | None, over_ms: int = 0
     ) -> MaybeDeferred[InvalidationResult]:
         """Removes the entries with any of the tags or prefixes from all nodes. Raises PermissionDenied.
 
         With `over_ms`, volatile entries go by a gradual flush.
         """
-        with before_fence():
+        with before_any_effect():
             timeout = self._admit(caller, timeout_ms)
             for pattern in patterns:
                 self._access.require(caller, "invalidate", pattern)

@@ -809,7 +809,7 @@ class ReplicaEntry(_message.Message):
     provisional: _builtins.bool
     """True: the value was loaded within a settle window, and nothing may extend its time to live."""
     source_version: _builtins.int
-    """If not 0, the lower version of the entry from which this one derives. Fences compare it instead."""
+    """If not 0, the lower version of the entry from which this one derives. Range tombstones compare it instead."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""
@@ -1347,28 +1347,28 @@ class ReadingRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ABOVE_FIELD_NUMBER: _builtins.int
-    FENCE_WITHIN_MS_FIELD_NUMBER: _builtins.int
-    FENCES_FIELD_NUMBER: _builtins.int
+    WITHIN_MS_FIELD_NUMBER: _builtins.int
+    RANGE_TOMBSTONES_FIELD_NUMBER: _builtins.int
     above: _builtins.int
     """A version that all later writes of the receiver must exceed."""
-    fence_within_ms: _builtins.int
-    """Milliseconds within which a fence may follow. The receiver sets ReplicaEntry.source_version for that long, but for
-    at most ten minutes.
+    within_ms: _builtins.int
+    """Milliseconds within which a range tombstone may follow. The receiver sets ReplicaEntry.source_version for that long,
+    but for at most ten minutes.
     """
     @_builtins.property
-    def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
-        """The fences that may follow, without versions; at most 10,000."""
+    def range_tombstones(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeTombstone]:
+        """The range tombstones that may follow, without versions; at most 10,000."""
 
     def __init__(
         self,
         *,
         above: _builtins.int = ...,
-        fence_within_ms: _builtins.int = ...,
-        fences: _abc.Iterable[Global___Fence] | None = ...,
+        within_ms: _builtins.int = ...,
+        range_tombstones: _abc.Iterable[Global___RangeTombstone] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "fence_within_ms", b"fence_within_ms", "fences", b"fences"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "range_tombstones", b"range_tombstones", "within_ms", b"within_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1397,7 +1397,7 @@ class ReadingResponse(_message.Message):
 Global___ReadingResponse: _TypeAlias = ReadingResponse  # noqa: Y015
 
 @_typing.final
-class Fence(_message.Message):
+class RangeTombstone(_message.Message):
     """An invalidation: it covers the entries with a tag or prefix, up to a version."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1442,27 +1442,27 @@ class Fence(_message.Message):
     _WhichOneofArgType_covers: _TypeAlias = _typing.Literal["covers", b"covers"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_covers) -> _WhichOneofReturnType_covers | None: ...
 
-Global___Fence: _TypeAlias = Fence  # noqa: Y015
+Global___RangeTombstone: _TypeAlias = RangeTombstone  # noqa: Y015
 
 @_typing.final
 class InvalidateRequest(_message.Message):
-    """Removes the entries that the fences cover, and rejects them if they arrive later."""
+    """Removes the entries that the range tombstones cover, and rejects them if they arrive later."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    FENCES_FIELD_NUMBER: _builtins.int
+    RANGE_TOMBSTONES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def fences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fence]:
+    def range_tombstones(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeTombstone]:
         """At most 10,000."""
 
     def __init__(
         self,
         *,
-        fences: _abc.Iterable[Global___Fence] | None = ...,
+        range_tombstones: _abc.Iterable[Global___RangeTombstone] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fences", b"fences"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["range_tombstones", b"range_tombstones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1482,7 +1482,7 @@ class InvalidateResponse(_message.Message):
     disk_error: _builtins.str
     """Set if the receiver's disk fails, and may still have covered entries with journal = "write"."""
     is_unsaved: _builtins.bool
-    """Whether the receiver's disk fails, and lacks fences that concern such namespaces, with or without entries."""
+    """Whether the receiver's disk fails, and lacks range tombstones that concern such namespaces, with or without entries."""
     def __init__(
         self,
         *,

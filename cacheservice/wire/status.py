@@ -68,7 +68,7 @@ INVALIDATIONS: Final = (
     "/cacheservice.v1.CacheService/InvalidatePrefix",
     "/cacheservice.v1.AdminService/Flush",
 )
-"""Full names of the methods that make fences."""
+"""Full names of the methods that make range tombstones."""
 RETRY_AFTER_KEY: Final = "retry_after_ms"
 
 _FAMILIES: Final[dict[type[CacheServiceError], int]] = {

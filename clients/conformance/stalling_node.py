@@ -1,6 +1,6 @@
-"""Runs a node that stops itself once it has recorded a fence whose tag is the path of a file.
+"""Runs a node that stops itself once it has recorded a range tombstone whose tag is the path of a file.
 
-It deletes the file, so only the first coordinator stops, before any other node has the fence.
+It deletes the file, so only the first coordinator stops, before any other node has the range tombstone.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from unittest.mock import patch
 
 from cacheservice.__main__ import main
 from cacheservice.node.invalidation.coordination import Invalidations
-from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.shard.tombstones import RangeTombstone
 
 _remove = Invalidations._remove
 
 
-def _stop_and_remove(self: Invalidations, fences: list[Fence]) -> Any:
-    if fences[0].pattern.endswith(".stall"):
+def _stop_and_remove(self: Invalidations, tombstones: list[RangeTombstone]) -> Any:
+    if tombstones[0].pattern.endswith(".stall"):
         with suppress(FileNotFoundError):
-            Path(fences[0].pattern).unlink()
+            Path(tombstones[0].pattern).unlink()
             signal.raise_signal(signal.SIGSTOP)
-    return _remove(self, fences)
+    return _remove(self, tombstones)
 
 
 if __name__ == "__main__":

@@ -99,7 +99,7 @@ type invalidationAttempt struct {
 	removed   int
 	err       error
 	lostUntil time.Time // When it expires, if it may still be executed.
-	unknown   bool      // It may have left a fence on only some nodes.
+	unknown   bool      // It may have left a range tombstone on only some nodes.
 	applied   bool      // All members have executed it.
 }
 
@@ -135,7 +135,7 @@ func (a *invalidationAttempt) run(caller context.Context, n *node, rpc invalidat
 	a.applied = true
 }
 
-// isInDoubt waits for a call's attempts, and reports whether they may have left a fence on only some nodes.
+// isInDoubt waits for a call's attempts, and reports whether they may have left a range tombstone on only some nodes.
 func isInDoubt(attempts []*invalidationAttempt) (inDoubt bool) {
 	for _, a := range attempts {
 		<-a.done
@@ -156,7 +156,7 @@ func (c *cluster) mayProtect(prefix string) bool {
 	return keys.ByDefault || slices.ContainsFunc(keys.Exceptions, func(name string) bool { return strings.HasPrefix(name, prefix) })
 }
 
-// finish repeats a failed call if its outcome is unknown, so that the fence of a failed coordinator has nothing left
+// finish repeats a failed call if its outcome is unknown, so that a failed coordinator has nothing left
 // to remove. New invalidations wait like writes, so there are at most as many as were in flight at once.
 func (c *cluster) finish(p pattern, rpc invalidation, attempts []*invalidationAttempt, tried []*node) {
 	if !isInDoubt(attempts) {

@@ -106,8 +106,8 @@ def replicate(message: peer_pb2.Copies) -> None:
 
 def invalidate(message: peer_pb2.InvalidateRequest) -> None:
     shard = new_shard()
-    for fence in map(peer.fence_from_proto, message.fences):
-        shard.fence(fence)
+    for tombstone in map(peer.range_tombstone_from_proto, message.range_tombstones):
+        shard.add_range_tombstone(tombstone)
     merging.merge(shard, Change("key", 1, pack(Entry(b"value", 1, NOW))))
 
 
@@ -242,7 +242,10 @@ _MESSAGES: tuple[Message, ...] = (
         other_positions=[0, 2],
     ),
     peer_pb2.InvalidateRequest(
-        fences=[peer_pb2.Fence(tag="t", version=1 << 60), peer_pb2.Fence(prefix="k", version=1 << 60)]
+        range_tombstones=[
+            peer_pb2.RangeTombstone(tag="t", version=1 << 60),
+            peer_pb2.RangeTombstone(prefix="k", version=1 << 60),
+        ]
     ),
     peer_pb2.GossipRequest(
         cluster_id="c",

@@ -18,9 +18,9 @@ from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.persistence.blocks import (
     ENTRIES,
-    FENCES,
     JOURNALED,
     OLDER,
+    RANGE_TOMBSTONES,
     REPLACED,
     JournalBlock,
     SnapshotBlock,
@@ -246,7 +246,7 @@ class Disks:
     async def _blocks(self, node_id: str, *, is_superseded: bool) -> AsyncIterator[SnapshotBlock]:
         for journal in self.journals.get(node_id, ()):
             for kind, rows in journal.blocks:
-                if kind == FENCES:
+                if kind == RANGE_TOMBSTONES:
                     yield SnapshotBlock(kind, JOURNALED, unpack_rows(rows))
         snapshot = self.snapshots.get(node_id)
         if snapshot is None:

@@ -24,11 +24,11 @@ from cacheservice.node.operations import (
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.tombstones import (
-    FENCE_BYTES,
-    MAX_FENCE_BYTES,
+    MAX_RANGE_TOMBSTONE_BYTES,
     MAX_TOMBSTONE_BYTES,
+    RANGE_TOMBSTONE_BYTES,
     TOMBSTONE_BYTES,
-    FenceKind,
+    RangeKind,
 )
 from cacheservice.node.tasks import resolve
 from tests.simulation.history import Violation
@@ -123,9 +123,9 @@ class ModelClient:
 
     async def _invalidate(self, node: SimNode) -> None:
         if self._random.random() < 0.5:
-            kind, pattern = FenceKind.TAG, f"{self.name}-{self._random.choice(TAGS)}"
+            kind, pattern = RangeKind.TAG, f"{self.name}-{self._random.choice(TAGS)}"
         else:
-            kind, pattern = FenceKind.PREFIX, f"{self.name}:"
+            kind, pattern = RangeKind.PREFIX, f"{self.name}:"
         self.operations += 1
         try:
             async with asyncio.timeout(PATIENCE_SECONDS):
@@ -142,7 +142,7 @@ class ModelClient:
             hit = {
                 value
                 for value in values
-                if value is not None and (kind is FenceKind.PREFIX or pattern in self._tags[value])
+                if value is not None and (kind is RangeKind.PREFIX or pattern in self._tags[value])
             }
             if hit:
                 values.add(None)
@@ -238,9 +238,11 @@ def check_bounds(world: World) -> None:
             raise Violation(f"{name} holds {held} bytes, of {world.max_bytes} at most")
         if (
             len(shard.tombstones) * TOMBSTONE_BYTES > MAX_TOMBSTONE_BYTES
-            or len(shard.fences) * FENCE_BYTES > MAX_FENCE_BYTES
+            or len(shard.range_tombstones) * RANGE_TOMBSTONE_BYTES > MAX_RANGE_TOMBSTONE_BYTES
         ):
-            raise Violation(f"{name} remembers {shard.tombstones} removals and {len(shard.fences)} fences")
+            raise Violation(
+                f"{name} remembers {shard.tombstones} keys and {len(shard.range_tombstones)} ranges"
+            )
 
 
 def check_agreement(world: World, clients: Sequence[ModelClient]) -> None:

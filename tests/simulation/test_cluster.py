@@ -17,7 +17,7 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
 )
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
@@ -132,7 +132,7 @@ def test_an_invalidation_does_not_wait_for_a_node_that_stands_still(seed: int) -
         await via.forwarder.execute([Set(key, b"v") for key in keys], timeout_ms=TIMEOUT_MS)
         standing_still = asyncio.create_task(world.stand_still(stopped, 4))
         async with asyncio.timeout(TIMEOUT_MS / 1_000):
-            done = await via.invalidations.invalidate(FenceKind.PREFIX, "key:", TIMEOUT_MS)
+            done = await via.invalidations.invalidate(RangeKind.PREFIX, "key:", TIMEOUT_MS)
         assert done.unreachable == ("n3",)
         await standing_still
         for node in (stopped, *world.nodes.values()):

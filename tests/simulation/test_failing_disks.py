@@ -10,7 +10,7 @@ import pytest
 from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.operations import Delete, Get, Operation, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.test_partitions import MIXED_KEYS, call, invalidate_tag, key_of, simulate
 from tests.simulation.world import World
 
@@ -90,7 +90,7 @@ def test_a_restarted_node_acknowledges_no_invalidation_before_it_knows_the_membe
         world.stop()
         host = world.start("n1")
         with pytest.raises(NotReady, match="not joined"):
-            await host.node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+            await host.node.invalidations.invalidate(RangeKind.TAG, "t", 1_000)
 
     simulate(3, story, JOURNALED)
 
@@ -216,7 +216,7 @@ def test_a_node_restarts_while_another_cannot_save_its_vote(
     simulate(3, story, namespaces)
 
 
-def test_a_node_with_a_slow_disk_coordinates_but_lags_until_it_has_saved_its_fences() -> None:
+def test_a_node_with_a_slow_disk_coordinates_but_lags_until_it_has_saved_its_range_tombstones() -> None:
     async def story(world: World) -> None:
         await writable(world)
         node = world.nodes["n1"].node
@@ -226,7 +226,7 @@ def test_a_node_with_a_slow_disk_coordinates_but_lags_until_it_has_saved_its_fen
         await asyncio.sleep(2)
         assert (await node.listing.configuration(node.now_ms())).members == {"n2", "n3"}
         assert world.nodes["n2"].node.agreement.failing_disks == {"n1"}
-        await node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+        await node.invalidations.invalidate(RangeKind.TAG, "t", 1_000)
         node.shard.disk.journal.is_slow = False
         await asyncio.sleep(2)
         assert node.ownership.joined
@@ -261,7 +261,7 @@ def test_volatile_keys_are_served_while_one_disk_after_the_other_fills() -> None
 
 
 @pytest.mark.parametrize("old_tag", ["t", "other"])
-def test_a_fence_that_most_disks_lack_removes_no_later_write(old_tag: str) -> None:
+def test_a_range_tombstone_that_most_disks_lack_removes_no_later_write(old_tag: str) -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n2", "n3")
         await call(world, "n1", Set(key, b"old", tags=(old_tag,)))

@@ -14,7 +14,7 @@ from cacheservice.node.invalidation import flusher
 from cacheservice.node.operations import TO_LOAD, Get, GetResult, Increment, Set, Touch
 from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
-from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
 from cacheservice.node.tasks import resolve
 from tests.simulation.regions.history import History
 from tests.simulation.regions.region import Region
@@ -63,7 +63,7 @@ async def write(world: World, keys: Sequence[str], value: bytes = b"1", tags: tu
 
 
 async def flush(
-    world: World, seconds: int, pattern: str = "", kind: FenceKind = FenceKind.PREFIX, node_id: str = "n1"
+    world: World, seconds: int, pattern: str = "", kind: RangeKind = RangeKind.PREFIX, node_id: str = "n1"
 ) -> float:
     """Returns the time at which the flush has begun."""
     host = world.nodes[node_id]
@@ -139,13 +139,13 @@ def test_later_writes_and_other_prefixes_survive() -> None:
 def test_a_tag_covers_only_its_entries() -> None:
     async def story(world: World) -> None:
         await write(world, KEYS[:300], tags=("a", "b"))
-        await check_ramp(world, await flush(world, 10, "b", FenceKind.TAG), 10, KEYS[:300])
+        await check_ramp(world, await flush(world, 10, "b", RangeKind.TAG), 10, KEYS[:300])
         assert await hits(world) == set(KEYS[300:])
 
     simulate(story)
 
 
-@pytest.mark.parametrize("seconds", [10, 2 * FENCE_MS // 1_000])
+@pytest.mark.parametrize("seconds", [10, 2 * RANGE_TOMBSTONE_MS // 1_000])
 def test_touches_and_edits_do_not_escape(seconds: int) -> None:
     async def story(world: World) -> None:
         began = await flush(world, seconds)
@@ -153,7 +153,7 @@ def test_touches_and_edits_do_not_escape(seconds: int) -> None:
             await asyncio.sleep(began + fraction * seconds - now())
             await asyncio.gather(*(call(world, "n2", Touch(key, HOUR_MS)) for key in KEYS[:200]))
             await asyncio.gather(*(call(world, "n2", Increment(key, if_present=True)) for key in KEYS[200:]))
-        # Other tags, so that the entry does not vouch for the fences of the past.
+        # Other tags, so that the entry does not vouch for the range tombstones of the past.
         await asyncio.gather(
             *(call(world, "n3", Set(key, b"2", tags=("new",), if_present=True)) for key in KEYS)
         )
@@ -181,23 +181,23 @@ def test_watchers_hear_of_each_entry_and_of_the_end() -> None:
     class Listener:
         def __init__(self) -> None:
             self.versions: dict[str, int] = {}
-            self.fences: list[Fence] = []
+            self.range_tombstones: list[RangeTombstone] = []
 
         def key_changed(self, key: str, version: int) -> None:
             self.versions[key] = version
 
-        def invalidated(self, fence: Fence) -> None:
-            self.fences.append(fence)
+        def invalidated(self, tombstone: RangeTombstone) -> None:
+            self.range_tombstones.append(tombstone)
 
     async def story(world: World) -> None:
         shard, listener = world.nodes["n2"].node.shard, Listener()
         held = {key: shard.version(key) for key in KEYS if shard.holds(key)}
         shard.changes.listeners.append(listener)
         await until(await flush(world, 10, "page:") + 5)
-        assert not listener.fences
+        assert not listener.range_tombstones
         assert listener.versions == {key: held[key] + 1 for key in held if not shard.holds(key)} != {}
         await asyncio.sleep(6)
-        assert [fence[:2] for fence in listener.fences] == [(FenceKind.PREFIX, "page:")]
+        assert [tombstone[:2] for tombstone in listener.range_tombstones] == [(RangeKind.PREFIX, "page:")]
         assert shard.changes.listeners == [listener]
 
     simulate(story)
@@ -223,7 +223,7 @@ def test_the_ramp_goes_on_while_nodes_change(event: str, clock_step_ms: int) -> 
     simulate(story)
 
 
-@pytest.mark.parametrize("down_seconds", [5, 100, 2 * FENCE_MS // 1_000])
+@pytest.mark.parametrize("down_seconds", [5, 100, 2 * RANGE_TOMBSTONE_MS // 1_000])
 def test_the_ramp_survives_a_restart_of_all_nodes(down_seconds: int) -> None:
     async def restart(world: World, seconds: int) -> None:
         await asyncio.gather(*map(world.drain, list(world.nodes.values())))
@@ -295,7 +295,9 @@ def test_the_flush_of_the_losing_side_is_repeated_gradually(has_ended: bool) -> 
         assert {each.pattern for each in carried} == hosts.keys()
         _, lost, _, version, *_ = max(carried, key=lambda each: each.version)
         assert all(
-            fence.version < version for host in world.nodes.values() for fence in host.node.shard.fences
+            tombstone.version < version
+            for host in world.nodes.values()
+            for tombstone in host.node.shard.range_tombstones
         )
         assert len(held_by(hosts[lost], lost)) > len(before[lost]) / 2
         await asyncio.sleep(60)
@@ -320,12 +322,12 @@ def test_an_edit_on_the_other_side_of_a_partition_does_not_escape() -> None:
     simulate(story, nodes=4)
 
 
-@pytest.mark.parametrize("kind", [FenceKind.PREFIX, FenceKind.TAG])
-def test_journaled_and_strict_entries_go_at_once(kind: FenceKind) -> None:
+@pytest.mark.parametrize("kind", [RangeKind.PREFIX, RangeKind.TAG])
+def test_journaled_and_strict_entries_go_at_once(kind: RangeKind) -> None:
     async def story(world: World) -> None:
         durable = [f"{namespace}:{number}" for namespace in ("cart", "lock") for number in range(20)]
         await write(world, KEYS + durable, tags=("t",))
-        began = await flush(world, 20, "t" if kind is FenceKind.TAG else "", kind)
+        began = await flush(world, 20, "t" if kind is RangeKind.TAG else "", kind)
         assert not await hits(world, durable)
         await write(world, durable, tags=("t",))
         await check_ramp(world, began, 20)
@@ -334,8 +336,8 @@ def test_journaled_and_strict_entries_go_at_once(kind: FenceKind) -> None:
     simulate(story, namespaces=MIXED)
 
 
-@pytest.mark.parametrize(("kind", "pattern"), [(FenceKind.PREFIX, ""), (FenceKind.TAG, "t")])
-def test_a_pattern_with_unavailable_keys_is_refused(kind: FenceKind, pattern: str) -> None:
+@pytest.mark.parametrize(("kind", "pattern"), [(RangeKind.PREFIX, ""), (RangeKind.TAG, "t")])
+def test_a_pattern_with_unavailable_keys_is_refused(kind: RangeKind, pattern: str) -> None:
     async def story(world: World) -> None:
         world.crash("n2")
         world.crash("n3")
@@ -360,7 +362,7 @@ def test_concurrent_flushes_begin_once_each_and_are_bounded() -> None:
         carried = world.nodes["n2"].node.ownership.configuration.flushes
         assert len({each.pattern for each in carried}) == len(carried) == MAX_FLUSHES
         await flush(world, 5)
-        await asyncio.sleep(6 + FENCE_MS / 1_000)
+        await asyncio.sleep(6 + RANGE_TOMBSTONE_MS / 1_000)
         await flush(world, 5, "page:")
         assert len(world.nodes["n1"].node.ownership.configuration.flushes) == 1
 
@@ -396,9 +398,9 @@ def simulate_regions(story: Callable[[Region, Region], Awaitable[None]]) -> None
 
 
 @pytest.mark.parametrize(
-    ("kind", "pattern"), [(FenceKind.PREFIX, ""), (FenceKind.PREFIX, "page:"), (FenceKind.TAG, "t")]
+    ("kind", "pattern"), [(RangeKind.PREFIX, ""), (RangeKind.PREFIX, "page:"), (RangeKind.TAG, "t")]
 )
-def test_another_region_flushes_its_replicated_namespaces_gradually(kind: FenceKind, pattern: str) -> None:
+def test_another_region_flushes_its_replicated_namespaces_gradually(kind: RangeKind, pattern: str) -> None:
     async def story(eu: Region, us: Region) -> None:
         await write(us, ["local:1"], tags=("t",))
         began = await flush(eu, 60, pattern, kind)

@@ -10,7 +10,7 @@ import pytest
 
 from cacheservice.node.operations import Delete, Increment, Operation, Set, Touch
 from cacheservice.node.shard import tombstones, writing
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
 from tests.simulation.test_partitions import heal, isolate
@@ -114,8 +114,8 @@ def test_nothing_comes_back_over_what_happens_meanwhile_and_all_else_does(seed: 
                 expected[key] = None
             await asyncio.sleep(0.04)
         invalidations = world.nodes["n1"].node.invalidations
-        await invalidations.invalidate(FenceKind.TAG, "red", TIMEOUT_MS)
-        await invalidations.invalidate(FenceKind.PREFIX, "key:2", TIMEOUT_MS)
+        await invalidations.invalidate(RangeKind.TAG, "red", TIMEOUT_MS)
+        await invalidations.invalidate(RangeKind.PREFIX, "key:2", TIMEOUT_MS)
         expected |= {key: None for key in KEYS if key.startswith("key:2")}
         assert is_reading(world)
         await never_old(world, list(expected))
@@ -299,7 +299,7 @@ async def write_too_much(world: World) -> None:
 
 async def invalidate_too_much(world: World) -> None:
     for prefix in ("key:", "a", "b", "c"):
-        await world.nodes["n1"].node.invalidations.invalidate(FenceKind.PREFIX, prefix, TIMEOUT_MS)
+        await world.nodes["n1"].node.invalidations.invalidate(RangeKind.PREFIX, prefix, TIMEOUT_MS)
 
 
 async def delete_too_much(world: World) -> None:
@@ -311,7 +311,7 @@ async def delete_too_much(world: World) -> None:
     ("bound", "value", "exceed"),
     [
         ("MAX_RETAINED_BYTES", 1_000, write_too_much),
-        ("MAX_FENCE_BYTES", 3 * tombstones.FENCE_BYTES, invalidate_too_much),
+        ("MAX_RANGE_TOMBSTONE_BYTES", 3 * tombstones.RANGE_TOMBSTONE_BYTES, invalidate_too_much),
         ("MAX_TOMBSTONE_BYTES", 1_000, delete_too_much),
     ],
 )

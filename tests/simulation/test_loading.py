@@ -26,7 +26,7 @@ from cacheservice.node.operations import (
     Set,
 )
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.test_elasticity import QUIET_SECONDS, Chaos
 from tests.simulation.virtual_time import run
@@ -128,7 +128,7 @@ class Caller:
         if self._random.random() < 0.5:
             is_sure = isinstance(await self._do(node, Delete(key)), DeleteResult)
         else:
-            kind, pattern = self._random.choice(((FenceKind.TAG, f"t-{key}"), (FenceKind.PREFIX, key)))
+            kind, pattern = self._random.choice(((RangeKind.TAG, f"t-{key}"), (RangeKind.PREFIX, key)))
             removed = await self._on(node, node.node.invalidations.invalidate(kind, pattern, 1_000))
             is_sure = removed is not None and not removed.unreachable
         if is_sure and self._world.is_whole():
@@ -307,9 +307,9 @@ def test_when_loads_fail_all_who_wait_hear_of_it() -> None:
     run(work())
 
 
-@pytest.mark.parametrize("kind", [FenceKind.TAG, FenceKind.PREFIX])
+@pytest.mark.parametrize("kind", [RangeKind.TAG, RangeKind.PREFIX])
 @pytest.mark.parametrize("ahead_ms", [2 * 60_000, 10 * 365 * 24 * HOUR_MS])
-def test_a_clock_that_is_ahead_costs_no_loads_after_an_invalidation(kind: FenceKind, ahead_ms: int) -> None:
+def test_a_clock_that_is_ahead_costs_no_loads_after_an_invalidation(kind: RangeKind, ahead_ms: int) -> None:
     async def work() -> None:
         world = World(4, 3)
         await world.until_whole(30)
@@ -321,7 +321,7 @@ def test_a_clock_that_is_ahead_costs_no_loads_after_an_invalidation(kind: FenceK
             origin.loads.clear()
             for key in KEYS:
                 await caller.read(key, right)
-                pattern = f"t-{key}" if kind is FenceKind.TAG else key
+                pattern = f"t-{key}" if kind is RangeKind.TAG else key
                 assert not (await asked.node.invalidations.invalidate(kind, pattern, 1_000)).unreachable
             loaded = origin.loads.copy()
             for _ in range(10):

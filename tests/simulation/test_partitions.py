@@ -14,7 +14,7 @@ from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Operation, Set
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.store import Entry
 from tests.simulation.virtual_time import run
 from tests.simulation.world import NO_NAMESPACES, World
@@ -55,7 +55,7 @@ async def call(world: World, node_id: str, operation: Operation) -> Any:
 
 async def invalidate_tag(world: World, tag: str) -> None:
     host = world.nodes["n1"]
-    await host.spawn(host.node.invalidations.invalidate(FenceKind.TAG, tag, 3_000))
+    await host.spawn(host.node.invalidations.invalidate(RangeKind.TAG, tag, 3_000))
 
 
 def key_of(world: World, *owners: str) -> str:
@@ -182,7 +182,7 @@ def test_an_invalidation_covers_the_other_side_whose_clock_is_ahead(writer: str,
         shard.term_began(0, shard.next_version() + (3_600_000 << LOGICAL_BITS))
         await call(world, writer, Set(key, b"old", tags=("tag",)))
         await asyncio.sleep(0.5)
-        await world.nodes[invalidator].node.invalidations.invalidate(FenceKind.TAG, "tag", 3_000)
+        await world.nodes[invalidator].node.invalidations.invalidate(RangeKind.TAG, "tag", 3_000)
         await heal(world)
         assert not (await call(world, "n3", Get(key))).value
 
@@ -219,7 +219,7 @@ def test_a_lost_ping_does_not_count_against_a_node_that_has_responded_since() ->
 def test_a_strict_key_can_be_read_after_its_deletion_and_an_invalidation() -> None:
     async def story(world: World) -> None:
         await call(world, "n1", Delete("key"))
-        await world.nodes["n1"].node.invalidations.invalidate(FenceKind.PREFIX, "k", 1_000)
+        await world.nodes["n1"].node.invalidations.invalidate(RangeKind.PREFIX, "k", 1_000)
         assert not (await call(world, "n1", Get("key"))).value
 
     simulate(3, story, namespaces=Namespaces(NamespacePolicy(is_strict=True)))
@@ -266,9 +266,9 @@ def test_a_lease_outlasts_a_term_without_a_majority() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [1_000, 60_000], ids=["unconfirmed", "alone in its term"])
-@pytest.mark.parametrize(("kind", "pattern"), [(FenceKind.TAG, "t"), (FenceKind.DATABASE_0, "")])
-def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
-    monkeypatch: pytest.MonkeyPatch, timeout_ms: int, kind: FenceKind, pattern: str
+@pytest.mark.parametrize(("kind", "pattern"), [(RangeKind.TAG, "t"), (RangeKind.DATABASE_0, "")])
+def test_a_repeated_invalidation_leaves_nothing_to_the_range_tombstone_of_a_failed_one(
+    monkeypatch: pytest.MonkeyPatch, timeout_ms: int, kind: RangeKind, pattern: str
 ) -> None:
     async def story(world: World) -> None:
         key, failing, other = key_of(world, "n2", "n3"), world.nodes["n1"], world.nodes["n2"]
@@ -284,9 +284,9 @@ def test_a_repeated_invalidation_leaves_nothing_to_the_fence_of_a_failed_one(
             await failing.spawn(failing.node.invalidations.invalidate(kind, pattern, timeout_ms))
         assert "invalidation" not in midway.value.metadata
         with pytest.raises(Unavailable) as at_once:
-            await failing.spawn(failing.node.invalidations.invalidate(FenceKind.TAG, "other", 1_000))
+            await failing.spawn(failing.node.invalidations.invalidate(RangeKind.TAG, "other", 1_000))
         assert at_once.value.metadata["invalidation"] == "refused"
-        assert len(failing.node.shard.fences) == 1
+        assert len(failing.node.shard.range_tombstones) == 1
         await call(world, "n2", Set("untagged", b"v"))
         await other.spawn(other.node.invalidations.invalidate(kind, pattern, 9_000))
         assert (await call(world, "n2", Set(key, b"new", tags=("t",), if_absent=True))).stored
@@ -368,7 +368,7 @@ def test_an_invalidation_is_not_applied_without_the_holders_of_journaled_keys(is
         else:
             lose_holders()
         with pytest.raises(Unavailable, match="start the missing nodes") as raised:
-            await coordinator.spawn(coordinator.node.invalidations.invalidate(FenceKind.TAG, "t", 60_000))
+            await coordinator.spawn(coordinator.node.invalidations.invalidate(RangeKind.TAG, "t", 60_000))
         assert raised.value.metadata.get("invalidation") == (None if is_midway else "refused")
         await heal(world)
         assert bool((await call(world, "n2", Get(key))).value) is not is_midway

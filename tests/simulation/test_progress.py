@@ -12,7 +12,7 @@ import pytest
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Set
 from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import Applied, Fence, FenceKind
+from cacheservice.node.shard.tombstones import Applied, RangeKind, RangeTombstone
 from tests.simulation.test_partitions import simulate
 from tests.simulation.workload import transaction
 from tests.simulation.world import SimNode, World
@@ -27,25 +27,31 @@ async def keep_busy(world: World) -> None:
         host, key = world.nodes[f"n{1 + number % 2}"], f"{{{number % 21}}}"
         host.spawn(host.serve(Set(key, b"v", tags=(f"t{number + 9}",)), 2_000))
         host.spawn(host.serve(transaction(f"INCR {key}a", f"INCR {key}b"), 2_000))
-        host.spawn(host.node.invalidations.invalidate(FenceKind.TAG, f"t{number}", 2_000))
+        host.spawn(host.node.invalidations.invalidate(RangeKind.TAG, f"t{number}", 2_000))
         await asyncio.sleep(0.01)
 
 
 @pytest.fixture(autouse=True)
 def overload(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes sweeps slow, and loses the first delivery of every third fence."""
+    """Makes sweeps slow, and loses the first delivery of every third range tombstone."""
     remove, invalidate = Sweeps.remove, SimNode.invalidate
-    lost: set[tuple[str, Fence]] = set()
+    lost: set[tuple[str, RangeTombstone]] = set()
 
     async def remove_slowly(*arguments: Any) -> int:
         await asyncio.sleep(SWEEP_SECONDS)
         return await remove(*arguments)
 
-    async def lose_some(host: SimNode, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
-        if len(fences) == 1 and int(fences[0].pattern[1:]) % 3 == 0 and (node_id, fences[0]) not in lost:
-            lost.add((node_id, fences[0]))
+    async def lose_some(
+        host: SimNode, node_id: str, tombstones: Sequence[RangeTombstone], *, timeout_ms: int
+    ) -> Applied:
+        if (
+            len(tombstones) == 1
+            and int(tombstones[0].pattern[1:]) % 3 == 0
+            and (node_id, tombstones[0]) not in lost
+        ):
+            lost.add((node_id, tombstones[0]))
             raise PeerUnreachable(node_id, "overloaded", maybe_executed=False)
-        return await invalidate(host, node_id, fences, timeout_ms=timeout_ms)
+        return await invalidate(host, node_id, tombstones, timeout_ms=timeout_ms)
 
     monkeypatch.setattr(Sweeps, "remove", remove_slowly)
     monkeypatch.setattr(SimNode, "invalidate", lose_some)
@@ -58,7 +64,7 @@ def test_a_node_gets_in_sync_under_sustained_load(event: str) -> None:
         world.network.max_delay_ms = 20
         for host in world.nodes.values():
             for number in range(1, 1_000):
-                host.node.shard.fence(Fence(FenceKind.TAG, f"o{number}", number))
+                host.node.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, f"o{number}", number))
         load = asyncio.create_task(keep_busy(world))
         await asyncio.sleep(0.5)
         if event == "stall":

@@ -31,7 +31,7 @@ def kind_of(seed: int) -> str:
 async def tell(kind: str, seed: int) -> tuple[Story, list[BaseException]]:
     """Returns a finished story and its violations."""
     life_ms = KINDS[kind].tombstone_seconds * 1_000
-    with patch.multiple(tombstones, TOMBSTONE_MS=life_ms, FENCE_MS=life_ms):
+    with patch.multiple(tombstones, TOMBSTONE_MS=life_ms, RANGE_TOMBSTONE_MS=life_ms):
         story = Story(KINDS[kind], seed)
         try:
             return story, await story.violations()

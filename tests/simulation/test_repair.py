@@ -12,7 +12,7 @@ from cacheservice.node.cluster.agreement import PROPOSER_BITS
 from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.test_partitions import call, heal, isolate, key_of, simulate
 from tests.simulation.world import World
 
@@ -110,11 +110,11 @@ def test_a_node_that_was_replaced_before_it_was_declared_dead_loses_its_vote() -
 def test_an_invalidation_outlives_the_node_that_made_it() -> None:
     async def story(world: World) -> None:
         key, origin = key_of(world, "n1", "n2"), world.nodes["n3"]
-        await origin.node.invalidations.invalidate(FenceKind.PREFIX, "earlier", 1_000)
+        await origin.node.invalidations.invalidate(RangeKind.PREFIX, "earlier", 1_000)
         await call(world, "n1", Set(key, b"old"))
         await asyncio.sleep(1)
         world.network.part([origin.address], [world.nodes["n1"].address])
-        await origin.node.invalidations.invalidate(FenceKind.PREFIX, key, 300)
+        await origin.node.invalidations.invalidate(RangeKind.PREFIX, key, 300)
         world.crash("n3")
         await asyncio.sleep(1)
         assert not (await call(world, "n1", Get(key))).value

@@ -16,7 +16,7 @@ import pytest
 from cacheservice.errors import CacheServiceError
 from cacheservice.node import operations as ops
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.test_snapshots import snapshot_all
 from tests.simulation.virtual_time import now, run
 from tests.simulation.workload import transaction
@@ -157,7 +157,7 @@ class Story:
         host = self.world.nodes[node_id]
         try:
             await host.spawn(
-                host.node.invalidations.invalidate(FenceKind.TAG, tag, 3_000, int(over_seconds) * 1_000)
+                host.node.invalidations.invalidate(RangeKind.TAG, tag, 3_000, int(over_seconds) * 1_000)
             )
         except CacheServiceError:
             return "refused"

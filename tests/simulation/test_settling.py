@@ -12,7 +12,7 @@ import pytest
 
 from cacheservice.node.operations import Delete, Get, GetResult, Set
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.test_loading import HOUR_MS, Caller, Origin
 from tests.simulation.test_partitions import call
@@ -112,7 +112,7 @@ def test_waiters_share_a_load_and_a_rolling_update_adds_none() -> None:
                 )
                 return set(origin.loads.values())
 
-            await world.nodes["n1"].node.invalidations.invalidate(FenceKind.PREFIX, "user:", 1_000)
+            await world.nodes["n1"].node.invalidations.invalidate(RangeKind.PREFIX, "user:", 1_000)
             assert await rush() == {1}
             await asyncio.sleep(LAG_SECONDS)
             assert await rush() == {2}
@@ -131,7 +131,7 @@ def test_after_a_failover_exactly_the_loaders_of_changed_keys_are_told() -> None
         async with cluster(0) as world:
             entry = world.nodes["n2"]
             await Caller(world, Origin(), Random(0)).read(KEYS[0], entry)
-            await entry.node.invalidations.invalidate(FenceKind.TAG, f"t-{KEYS[0]}", 1_000)
+            await entry.node.invalidations.invalidate(RangeKind.TAG, f"t-{KEYS[0]}", 1_000)
             await entry.node.forwarder.execute([Delete(key) for key in KEYS[1:15]], timeout_ms=3_000)
             world.crash("n1")
             reads = await entry.node.forwarder.execute([Get(key, lease=1) for key in KEYS], timeout_ms=5_000)

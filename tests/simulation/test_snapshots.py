@@ -13,7 +13,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Increment, Set, SetResult
 from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.test_partitions import heal, isolate
 from tests.simulation.virtual_time import VirtualTimeLoop, run
@@ -193,7 +193,7 @@ def test_nodes_with_snapshots_of_different_times_agree_before_they_answer(seed: 
         via = world.nodes["n1"].node
         await write(world, KEYS[:50], b"new")
         await via.forwarder.execute([Delete(key) for key in KEYS[50:100]], timeout_ms=TIMEOUT_MS)
-        await via.invalidations.invalidate(FenceKind.TAG, "red", TIMEOUT_MS)
+        await via.invalidations.invalidate(RangeKind.TAG, "red", TIMEOUT_MS)
         # All but one of the nodes, so that at least one owner of each key has the latest.
         for name in ("n1", "n2", "n3"):
             await world.disks.write(world.nodes[name].node, world.nodes[name].clock)
@@ -226,8 +226,8 @@ def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
         await world.until_whole(30)
         via = world.nodes[first].node
         await write(world, KEYS[:50], b"new", tags=("red",))
-        await via.invalidations.invalidate(FenceKind.TAG, "red", TIMEOUT_MS)
-        await via.invalidations.invalidate(FenceKind.PREFIX, prefix, TIMEOUT_MS)
+        await via.invalidations.invalidate(RangeKind.TAG, "red", TIMEOUT_MS)
+        await via.invalidations.invalidate(RangeKind.PREFIX, prefix, TIMEOUT_MS)
         gone = [number < 50 or key.startswith(prefix) for number, key in enumerate(KEYS)]
         # Until the first two have nothing to do, so that they confirm to the others at once.
         await asyncio.sleep(5)
@@ -265,7 +265,7 @@ def test_a_node_that_returns_to_a_living_cluster_brings_nothing_back(seed: int, 
         )
         await via.forwarder.execute([Delete(key) for key in KEYS[50:100]], timeout_ms=TIMEOUT_MS)
         await write(world, KEYS[100:150], b"new", tags=("red",))
-        await via.invalidations.invalidate(FenceKind.TAG, "red", TIMEOUT_MS)
+        await via.invalidations.invalidate(RangeKind.TAG, "red", TIMEOUT_MS)
         await pass_time(away)
         world.start("n2")
         await world.until_whole(30)
@@ -523,7 +523,7 @@ def test_a_flush_of_database_0_in_one_snapshot_counts_for_all_nodes(seed: int) -
         keys = [*KEYS, *(f"@db1:{key}" for key in KEYS)]
         await write(world, keys, b"old")
         await snapshot_all(world)
-        await world.nodes["n2"].node.invalidations.invalidate(FenceKind.DATABASE_0, "", TIMEOUT_MS)
+        await world.nodes["n2"].node.invalidations.invalidate(RangeKind.DATABASE_0, "", TIMEOUT_MS)
         await world.disks.write(world.nodes["n1"].node, world.nodes["n1"].clock)
         await start_all(world, crash_all(world), pause=0.5)
         await world.until_whole(30)

@@ -26,7 +26,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.columns import rows_of
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.node.tasks import resolve
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
@@ -69,7 +69,7 @@ async def scattered(node: SimNode, key: str) -> list[Result]:
 
 async def invalidation(node: SimNode, key: str) -> list[Result]:
     try:
-        await node.node.invalidations.invalidate(FenceKind.PREFIX, f"{key}:", TIMEOUT_MS)
+        await node.node.invalidations.invalidate(RangeKind.PREFIX, f"{key}:", TIMEOUT_MS)
     except CacheServiceError as error:
         return [error]
     return []

@@ -12,7 +12,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.region_messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
-from cacheservice.node.shard.tombstones import Applied, Fence
+from cacheservice.node.shard.tombstones import Applied, RangeTombstone
 from cacheservice.node.tasks import resolve
 from tests.simulation.network import Deadline
 
@@ -28,7 +28,7 @@ class DirectTransport:
         raise NotImplementedError
 
     def _record(self, request: str, node_id: str, items: Sequence[object]) -> None:
-        """Called with the operations, keys, changes or fences of each request."""
+        """Called with the operations, keys, changes or range tombstones of each request."""
 
     async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Node], MaybeDeferred[T]]) -> T:
         async def resolved(node: Node) -> T:
@@ -128,19 +128,21 @@ class DirectTransport:
         node_id: str,
         *,
         above: int = 0,
-        fence_within_ms: int = 0,
-        fences: Sequence[Fence] = (),
+        within_ms: int = 0,
+        range_tombstones: Sequence[RangeTombstone] = (),
         timeout_ms: int,
     ) -> int:
         return await self._ask(
             node_id,
             timeout_ms,
-            lambda node: node.invalidations.next_version(above, fence_within_ms, fences),
+            lambda node: node.invalidations.next_version(above, within_ms, range_tombstones),
         )
 
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
-        self._record("invalidate", node_id, fences)
-        return await self._call(node_id, timeout_ms, lambda node: node.invalidations.apply(fences))
+    async def invalidate(
+        self, node_id: str, range_tombstones: Sequence[RangeTombstone], *, timeout_ms: int
+    ) -> Applied:
+        self._record("invalidate", node_id, range_tombstones)
+        return await self._call(node_id, timeout_ms, lambda node: node.invalidations.apply(range_tombstones))
 
     async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
         return await self._call(

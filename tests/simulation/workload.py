@@ -34,7 +34,7 @@ from cacheservice.node.operations import (
     Write,
 )
 from cacheservice.node.shard.columns import rows_of
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.node.tasks import resolve
 from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections as codec
@@ -141,7 +141,7 @@ class Workload:
         write.lease = read
 
     async def _invalidate(self, group: str) -> None:
-        kind = self._random.choice((FenceKind.TAG, FenceKind.PREFIX))
+        kind = self._random.choice((RangeKind.TAG, RangeKind.PREFIX))
         node, began, deadline = self._candidates(group)[0], now(), Deadline(2_500)
 
         async def invalidate(host: SimNode) -> Sequence[str]:

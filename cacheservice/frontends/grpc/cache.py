@@ -13,12 +13,12 @@ from cacheservice.rpc.server import Context, Pipeline, PipelineContext, time_lef
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.gateway import (
     Delete,
-    FenceKind,
     Gateway,
     Get,
     GetResult,
     InvalidationResult,
     Operation,
+    RangeKind,
     RenewResult,
     Result,
     resolve,
@@ -115,7 +115,7 @@ class CacheServicer:
         self, request: pb.InvalidateTagRequest, context: Context
     ) -> pb.InvalidateTagResponse:
         done = await self._invalidate(
-            FenceKind.TAG, decode.invalidated_tags(request), request.over_seconds, context
+            RangeKind.TAG, decode.invalidated_tags(request), request.over_seconds, context
         )
         return pb.InvalidateTagResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
@@ -125,14 +125,14 @@ class CacheServicer:
         self, request: pb.InvalidatePrefixRequest, context: Context
     ) -> pb.InvalidatePrefixResponse:
         done = await self._invalidate(
-            FenceKind.PREFIX, [decode.prefix(request.prefix)], request.over_seconds, context
+            RangeKind.PREFIX, [decode.prefix(request.prefix)], request.over_seconds, context
         )
         return pb.InvalidatePrefixResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
         )
 
     async def _invalidate(
-        self, kind: FenceKind, patterns: list[str], over_seconds: float, context: Context
+        self, kind: RangeKind, patterns: list[str], over_seconds: float, context: Context
     ) -> InvalidationResult:
         """Checks the right before the deadline, so that a call with an unknown deadline is a dry run."""
         over_ms, caller = decode.over_ms(over_seconds), caller_of(self._gateway, context)

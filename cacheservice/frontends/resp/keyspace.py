@@ -16,7 +16,7 @@ from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Error, Reply
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
-from cacheservice.server.gateway import FenceKind, resolve
+from cacheservice.server.gateway import RangeKind, resolve
 from cacheservice.v1.cache_pb2 import EntryInfo, ScanRequest, ScanResponse
 
 _ANY = Glob(b"*")
@@ -80,9 +80,9 @@ async def flush(conn: Connection, args: list[bytes]) -> Reply:
     if [arg.lower() for arg in args[1:]] not in ([], [b"sync"], [b"async"]):
         raise Error(SYNTAX)
     if args[0].lower() == b"flushall":
-        kind, prefix = FenceKind.PREFIX, ""
+        kind, prefix = RangeKind.PREFIX, ""
     else:
-        kind, prefix = FenceKind.PREFIX if conn.database else FenceKind.DATABASE_0, prefix_of(conn.database)
+        kind, prefix = RangeKind.PREFIX if conn.database else RangeKind.DATABASE_0, prefix_of(conn.database)
     await resolve(conn.gateway.invalidate(conn.caller, kind, [prefix], None))
     return OK
 

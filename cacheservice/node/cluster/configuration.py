@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 
 from cacheservice.node.shard.namespaces import Guarantee
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.ring import Ring, RingMember, shared_ring
 
 MIN_STRICT_COPIES = 3
@@ -49,7 +49,7 @@ class MemberRecord(NamedTuple):
 class Flush(NamedTuple):
     """A gradual flush of the volatile entries with a tag or prefix; see flushes.py."""
 
-    kind: FenceKind
+    kind: RangeKind
     """One of the keys of FLUSHED_KINDS."""
     pattern: str
     over_ms: int

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS
 from cacheservice.node.cluster.configuration import Configuration, Flush, Status
-from cacheservice.node.shard.tombstones import FENCE_MS, FenceKind
+from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind
 
 MAX_FLUSHES = 64
 MAX_PATTERN_BYTES = 16 * 1024
@@ -39,10 +39,10 @@ def next_flushes(
         return flush._replace(version=first_version, elapsed_ms=0)
 
     owed = [flush for status in participants for flush in _lost(status, last)]
-    owed += [Flush(FenceKind.PREFIX, "", MERGE_FLUSH_MS)] if flushes_all else []
+    owed += [Flush(RangeKind.PREFIX, "", MERGE_FLUSH_MS)] if flushes_all else []
     flushes += dict.fromkeys(begun(flush) for flush in owed if flush.request not in requests)
     if not fits(flushes):  # One flush of everything stands for all. Members finish those that they know.
-        flushes = [Flush(FenceKind.PREFIX, "", max(flush.over_ms for flush in flushes), first_version)]
+        flushes = [Flush(RangeKind.PREFIX, "", max(flush.over_ms for flush in flushes), first_version)]
     for request in dict.fromkeys(flush.request for flush in reported if not flush.version):
         asked = dict.fromkeys(begun(each) for each in reported if each.request == request)
         if all(each.request != request for each in flushes) and fits([*flushes, *asked]):
@@ -61,7 +61,7 @@ def fits(flushes: Sequence[Flush]) -> bool:
 
 def is_carried(flush: Flush) -> bool:
     """Whether a node may still return with covered entries, and be brought up to date by hints alone."""
-    return flush.elapsed_ms < flush.over_ms + FENCE_MS
+    return flush.elapsed_ms < flush.over_ms + RANGE_TOMBSTONE_MS
 
 
 def estimated(configuration: Configuration, wall_ms: int) -> list[Flush]:

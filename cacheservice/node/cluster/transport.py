@@ -11,7 +11,7 @@ from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.operations import Change, Operation, Result
 from cacheservice.node.region_messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
-from cacheservice.node.shard.tombstones import Applied, Fence
+from cacheservice.node.shard.tombstones import Applied, RangeTombstone
 
 
 class PeerUnreachable(Exception):
@@ -127,17 +127,19 @@ class Transport(Protocol):
         node_id: str,
         *,
         above: int = 0,
-        fence_within_ms: int = 0,
-        fences: Sequence[Fence] = (),
+        within_ms: int = 0,
+        range_tombstones: Sequence[RangeTombstone] = (),
         timeout_ms: int,
     ) -> int:
         """Returns a version above all that the node has assigned or seen, after showing it `above`.
 
-        Announces that `fences`, which have no version yet, follow within `fence_within_ms`.
+        Announces that `range_tombstones`, which have no version yet, follow within `within_ms`.
         """
         ...
 
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
+    async def invalidate(
+        self, node_id: str, range_tombstones: Sequence[RangeTombstone], *, timeout_ms: int
+    ) -> Applied:
         """Applies tag and prefix invalidations on the node."""
         ...
 

@@ -1,7 +1,7 @@
 """Invalidates entries by tag or prefix on all nodes, even while entries move between them.
 
-An invalidation becomes a fence: a version above every write acknowledged before. Each node records it,
-removes its matching entries up to that version, and rejects older ones that were still in flight.
+An invalidation becomes a range tombstone: a version above every write acknowledged before. Each node records
+it, removes its matching entries up to that version, and rejects older ones that were still in flight.
 See sender.py for how it reaches them.
 """
 
@@ -33,18 +33,18 @@ from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.invalidation.flusher import Flusher
-from cacheservice.node.invalidation.sender import FenceSender
+from cacheservice.node.invalidation.sender import RangeTombstoneSender
 from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import (
-    FENCE_MS,
     FLUSHED_KINDS,
+    RANGE_TOMBSTONE_MS,
     Applied,
-    Fence,
-    FenceKind,
     InvalidationResult,
+    RangeKind,
+    RangeTombstone,
     covered_policies,
     plain_kind,
     spares,
@@ -53,17 +53,17 @@ from cacheservice.node.shard.tombstones import (
 MAX_COORDINATED = 2_000
 """A node begins no invalidation while it coordinates this many tags and prefixes."""
 MAX_SYNC_MS = 10_000
-"""Limits the wait for the disk after a peer has sent fences. Normally, that peer times out first."""
+"""Limits the wait for the disk after a peer has sent range tombstones. Normally, it times out first."""
 CONCURRENT_SWEEPS = 32
 """Sweeps that one request runs at a time. Each takes turns of the event loop, which are slow under load."""
-_DURABLE_KINDS = {FenceKind.TAG: FenceKind.DURABLE_TAG, FenceKind.PREFIX: FenceKind.DURABLE_PREFIX}
+_DURABLE_KINDS = {RangeKind.TAG: RangeKind.DURABLE_TAG, RangeKind.PREFIX: RangeKind.DURABLE_PREFIX}
 
 
 @dataclass(frozen=True, slots=True)
 class _Announcement:
-    """Fences that the nodes expect; see shard/source_versions.py. Times are readings of `Clock.now_ms`."""
+    """Range tombstones that the nodes expect; see shard/source_versions.py. Times are by `Clock.now_ms`."""
 
-    fences: list[Fence]
+    tombstones: list[RangeTombstone]
     processes: dict[str, int]
     """The `MemberRecord.process` of each node that was asked."""
     unreachable: list[str]
@@ -74,7 +74,7 @@ class _Announcement:
 
 
 @contextmanager
-def before_fence(*, is_first: bool = True) -> Iterator[None]:
+def before_any_effect(*, is_first: bool = True) -> Iterator[None]:
     """Marks errors as REFUSED, so that clients need not repeat the call; unless an earlier pass has run."""
     try:
         yield
@@ -97,7 +97,7 @@ class Invalidations:
         clock: Clock,
         ownership: Ownership,
         agreement: Agreement,
-        sender: FenceSender,
+        sender: RangeTombstoneSender,
         forward_timeout_ms: int,
     ) -> None:
         self.sender = sender
@@ -119,10 +119,10 @@ class Invalidations:
         self._admitting = asyncio.Lock()
         self._finished = asyncio.Event()
 
-    def record(self, fence: Fence) -> None:
-        """Records a fence that was made or restored here, so that the other nodes get it, too."""
-        self._shard.fence(fence)
-        self.sender.require([fence])
+    def record(self, tombstone: RangeTombstone) -> None:
+        """Records a range tombstone that was made or restored here, so that the other nodes get it, too."""
+        self._shard.add_range_tombstone(tombstone)
+        self.sender.require([tombstone])
 
     def term_began(self, before: Configuration) -> None:
         current = self._ownership.configuration
@@ -139,26 +139,26 @@ class Invalidations:
         current = self._ownership.configuration
         return current.may_be_split or not current.is_whole or bool(self.recently_dead())
 
-    def repeat(self, since: int) -> list[Fence]:
+    def repeat(self, since: int) -> list[RangeTombstone]:
         """Repeats the invalidations from version `since` on, after this node's side has lost a partition.
 
-        The winning side's versions may be higher, whichever write came first. Returns the new fences.
+        The winning side's versions may be higher, whichever write came first. Returns the repetitions.
         The configuration repeats gradual flushes.
         """
         repeated = [
-            Fence(fence.kind, fence.pattern, self._ownership.first_version)
-            for fence in self._shard.fences
-            if fence.version >= since
-            and self._covered(fence) == {Guarantee.VOLATILE}
-            and fence.kind not in FLUSHED_KINDS.values()
+            RangeTombstone(tombstone.kind, tombstone.pattern, self._ownership.first_version)
+            for tombstone in self._shard.range_tombstones
+            if tombstone.version >= since
+            and self._covered(tombstone) == {Guarantee.VOLATILE}
+            and tombstone.kind not in FLUSHED_KINDS.values()
         ]
-        for fence in repeated:
-            self.record(fence)
-            self._remove([fence])
+        for tombstone in repeated:
+            self.record(tombstone)
+            self._remove([tombstone])
         return repeated
 
     def invalidate(
-        self, kind: FenceKind, patterns: str | Sequence[str], timeout_ms: int, over_ms: int = 0
+        self, kind: RangeKind, patterns: str | Sequence[str], timeout_ms: int, over_ms: int = 0
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Removes the entries with any of the tags or prefixes from all nodes.
 
@@ -175,7 +175,7 @@ class Invalidations:
         return self.observer.invalidate(kind, patterns, timeout_ms, over_ms, self.invalidate_here)
 
     def invalidate_here(
-        self, kind: FenceKind, patterns: list[str], timeout_ms: int, over_ms: int = 0
+        self, kind: RangeKind, patterns: list[str], timeout_ms: int, over_ms: int = 0
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Like `invalidate`, but the observer does not learn of it."""
         deadline = self._clock.now_ms() + timeout_ms
@@ -184,17 +184,17 @@ class Invalidations:
         return self._invalidate(kind, patterns, timeout_ms, deadline)
 
     async def _flush(
-        self, kind: FenceKind, patterns: list[str], over_ms: int, timeout_ms: int, deadline: int
+        self, kind: RangeKind, patterns: list[str], over_ms: int, timeout_ms: int, deadline: int
     ) -> InvalidationResult:
         """Removes the entries that are not volatile at once, and begins a gradual flush of the others.
 
         In this order, clients that repeat a failed call do not fill the configuration with flushes.
         """
-        gradual = [Fence(FLUSHED_KINDS[kind], pattern, 0) for pattern in dict.fromkeys(patterns)]
-        with before_fence():
+        gradual = [RangeTombstone(FLUSHED_KINDS[kind], pattern, 0) for pattern in dict.fromkeys(patterns)]
+        with before_any_effect():
             self._require_available(gradual)
         result, durable = InvalidationResult(0, tuple(self.recently_dead())), _DURABLE_KINDS.get(kind)
-        has_durable = any(self._covered(Fence(durable, each, 0)) for each in patterns if durable)
+        has_durable = any(self._covered(RangeTombstone(durable, each, 0)) for each in patterns if durable)
         if durable and has_durable:
             result = await self._invalidate(durable, patterns, timeout_ms, deadline)
         request = self._shard.random.randrange(1, 1 << 62)
@@ -210,19 +210,19 @@ class Invalidations:
         return result
 
     async def _invalidate(
-        self, kind: FenceKind, patterns: list[str], timeout_ms: int, deadline: int
+        self, kind: RangeKind, patterns: list[str], timeout_ms: int, deadline: int
     ) -> InvalidationResult:
-        with before_fence():
+        with before_any_effect():
             await self._admit(len(patterns), timeout_ms // 2)
         give_up_at = deadline - timeout_ms // 10
         try:
             return await self._coordinate(kind, patterns, deadline, give_up_at)
         except NoOwnerReachable as error:
             # A tag may cover any key. Those that are still served must not stay stale for the others' sake.
-            is_refused = kind is FenceKind.TAG and error.metadata.get(INVALIDATION_KEY) == REFUSED
-            if is_refused and self._covered(Fence(FenceKind.VOLATILE_TAG, "", 0)):
+            is_refused = kind is RangeKind.TAG and error.metadata.get(INVALIDATION_KEY) == REFUSED
+            if is_refused and self._covered(RangeTombstone(RangeKind.VOLATILE_TAG, "", 0)):
                 with suppress(CacheServiceError):
-                    await self._coordinate(FenceKind.VOLATILE_TAG, patterns, deadline, give_up_at)
+                    await self._coordinate(RangeKind.VOLATILE_TAG, patterns, deadline, give_up_at)
             raise
         finally:
             self._admitted -= len(patterns)
@@ -240,12 +240,12 @@ class Invalidations:
         self._admitted += count
 
     async def _coordinate(
-        self, kind: FenceKind, patterns: list[str], deadline: int, give_up_at: int
+        self, kind: RangeKind, patterns: list[str], deadline: int, give_up_at: int
     ) -> InvalidationResult:
         removed, is_first = 0, True
-        announced = [Fence(kind, pattern, 0) for pattern in patterns]
+        announced = [RangeTombstone(kind, pattern, 0) for pattern in patterns]
         while self._clock.now_ms() < give_up_at:
-            with before_fence(is_first=is_first):
+            with before_any_effect(is_first=is_first):
                 # Otherwise retries would fill the nodes with announcements.
                 await self._until_available(announced, give_up_at)
                 announcement = await self._announce(announced, deadline, give_up_at)
@@ -259,27 +259,33 @@ class Invalidations:
                     return InvalidationResult(removed, result.unreachable)
             else:
                 await asyncio.sleep(0.001)  # With a millisecond left, no announcement is long enough.
-        with before_fence(is_first=is_first):
+        with before_any_effect(is_first=is_first):
             if self._clock.now_ms() >= deadline:
                 raise DeadlineExceeded("the deadline passed before the invalidation was complete")
             raise NotReady("not all nodes confirmed the invalidation in time")
 
-    async def _announce(self, announced: list[Fence], deadline: int, give_up_at: int) -> _Announcement | None:
-        """Announces the fences to all nodes, and chooses their version. Removes nothing.
+    async def _announce(
+        self, announced: list[RangeTombstone], deadline: int, give_up_at: int
+    ) -> _Announcement | None:
+        """Announces the range tombstones to all nodes, and chooses their version. Removes nothing.
 
         Returns None if a node has missed the announcement, but responds again.
         """
         closed_at = began = self._clock.now_ms()
         timeout_ms = min(self._forward_timeout_ms, max(1, (deadline - began) // 3))
         # An announcement must expire before the caller gives up, however long it takes to arrive.
-        open_ms = min(FENCE_MS, max(0, deadline - began - timeout_ms))
+        open_ms = min(RANGE_TOMBSTONE_MS, max(0, deadline - began - timeout_ms))
         unreachable: dict[str, bool] = {}  # True if the node was silent. One that refused would do so again.
 
-        async def ask(node_id: str, above: int, within_ms: int, fences: list[Fence]) -> int:
+        async def ask(node_id: str, above: int, within_ms: int, tombstones: list[RangeTombstone]) -> int:
             nonlocal closed_at
             try:
                 version = await self._transport.next_version(
-                    node_id, above=above, fence_within_ms=within_ms, fences=fences, timeout_ms=timeout_ms
+                    node_id,
+                    above=above,
+                    within_ms=within_ms,
+                    range_tombstones=tombstones,
+                    timeout_ms=timeout_ms,
                 )
             except PeerUnreachable as failure:
                 self._peers.failed(failure, timeout_ms)
@@ -289,9 +295,9 @@ class Invalidations:
             closed_at = max(closed_at, self._clock.now_ms() + within_ms)
             return version
 
-        async def highest_version(above: int, within_ms: int, fences: list[Fence]) -> int | None:
+        async def highest_version(above: int, within_ms: int, tombstones: list[RangeTombstone]) -> int | None:
             asked = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
-            versions = await asyncio.gather(*(ask(each, above, within_ms, fences) for each in asked))
+            versions = await asyncio.gather(*(ask(each, above, within_ms, tombstones) for each in asked))
             while responsive := await self._until_excluded(list(unreachable), give_up_at):
                 if any(unreachable[each] for each in responsive):
                     return None
@@ -300,36 +306,37 @@ class Invalidations:
         processes = self.sender.processes()
         self.next_version(0, open_ms, announced)
         version = await highest_version(0, open_ms, announced)
-        # All clocks must pass the fence before it exists. If it arrived late, it would remove later writes.
+        # All clocks must pass the version first, or a range tombstone that is late would remove later writes.
         if version is None or await highest_version(version, 0, []) is None:
             return None
-        fences = [Fence(each.kind, each.pattern, version) for each in announced]
-        return _Announcement(fences, processes, sorted(unreachable), began + open_ms, closed_at)
+        tombstones = [RangeTombstone(each.kind, each.pattern, version) for each in announced]
+        return _Announcement(tombstones, processes, sorted(unreachable), began + open_ms, closed_at)
 
     async def _execute(
         self, announcement: _Announcement, deadline: int, give_up_at: int
     ) -> tuple[InvalidationResult, bool]:
-        """Applies the fences on all nodes. Returns False with the result if an edit may have escaped them."""
-        fences, unreachable = announcement.fences, announcement.unreachable
-        covered = self._require_available(fences)
-        for fence in fences:
-            self._shard.fence(fence)
-        durable = self._shard.disk.wait_for_fences(fences, max(1, deadline - self._clock.now_ms()))
-        send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
+        """Applies the range tombstones on all nodes. Also returns False if an edit may have escaped them."""
+        tombstones, unreachable = announcement.tombstones, announcement.unreachable
+        covered = self._require_available(tombstones)
+        for tombstone in tombstones:
+            self._shard.add_range_tombstone(tombstone)
+        left_ms = deadline - self._clock.now_ms()
+        durable = self._shard.disk.wait_for_range_tombstones(tombstones, max(1, left_ms))
+        send_timeout_ms = max(1, left_ms // 2)
         others = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
-        sweep, term = self._remove(fences), self._ownership.term
-        remote = await self.sender.send_now(others, fences, send_timeout_ms)
+        sweep, term = self._remove(tombstones), self._ownership.term
+        remote = await self.sender.send_now(others, tombstones, send_timeout_ms)
         failed = [node_id for node_id in others if node_id not in remote]
         while late := await self._until_excluded(failed, max(give_up_at, announcement.closed_at), term):
             send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
-            remote |= await self.sender.send_now(late, fences, send_timeout_ms)
+            remote |= await self.sender.send_now(late, tombstones, send_timeout_ms)
             failed = [node_id for node_id in failed if node_id not in remote]
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
-        applied = {self._node_id: await self._applied(await sweep, fences, durable), **remote}
+        applied = {self._node_id: await self._applied(await sweep, tombstones, durable), **remote}
         if any(each.is_unsaved for each in applied.values()):
             saved = {node_id for node_id, each in applied.items() if not each.is_unsaved}
-            await self._save_version(fences[0].version, saved, max(give_up_at, announcement.closed_at))
+            await self._save_version(tombstones[0].version, saved, max(give_up_at, announcement.closed_at))
 
         def refuses_keys() -> bool:
             return any(map(self._ownership.configuration.refuses_keys, covered))
@@ -337,8 +344,8 @@ class Invalidations:
         if refuses_keys() and await self._outlast_stall(refuses_keys, give_up_at):
             is_complete = False  # The node that has returned needs a pass too.
         if refuses_keys():
-            is_applied = is_complete and all(map(self._may_fence, covered))
-            # Their versions are unknown, and a disk could bring them back after the fence has expired.
+            is_applied = is_complete and all(map(self._may_invalidate, covered))
+            # Their versions are unknown, and a disk could bring them back once the range tombstone expires.
             raise NoOwnerReachable(
                 "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry",
                 **({INVALIDATION_KEY: APPLIED} if is_applied else {}),
@@ -352,9 +359,9 @@ class Invalidations:
         return InvalidationResult(removed, tuple(unreachable)), is_complete
 
     async def _save_version(self, version: int, saved: set[str], deadline: int) -> None:
-        """Ensures that any majority restarts above a fence's version, which only the `saved` nodes have.
+        """Ensures that any majority restarts above a range tombstone that only the `saved` nodes have.
 
-        Otherwise the fence could remove their later writes. A new term puts a higher version into the votes,
+        Otherwise it could remove their later writes. A new term puts a higher version into the votes,
         which need no free space.
         """
         ownership = self._ownership
@@ -381,38 +388,41 @@ class Invalidations:
             await self._agreement.changed(left_ms)
         return True
 
-    async def _until_available(self, fences: list[Fence], give_up_at: int) -> None:
+    async def _until_available(self, tombstones: list[RangeTombstone], give_up_at: int) -> None:
         """Like `_require_available`, but waits for stalled nodes."""
-        await self._outlast_stall(lambda: not all(map(self._may_fence, self._guarantees(fences))), give_up_at)
-        self._require_available(fences)
+        await self._outlast_stall(
+            lambda: not all(map(self._may_invalidate, self._guarantees(tombstones))), give_up_at
+        )
+        self._require_available(tombstones)
 
-    def _guarantees(self, fences: list[Fence]) -> set[Guarantee]:
-        distinct = fences if fences and plain_kind(fences[0].kind) is FenceKind.PREFIX else fences[:1]
-        return {guarantee for fence in distinct for guarantee in self._covered(fence)}
+    def _guarantees(self, tombstones: list[RangeTombstone]) -> set[Guarantee]:
+        are_prefixes = tombstones and plain_kind(tombstones[0].kind) is RangeKind.PREFIX
+        distinct = tombstones if are_prefixes else tombstones[:1]
+        return {guarantee for tombstone in distinct for guarantee in self._covered(tombstone)}
 
-    def _require_available(self, fences: list[Fence]) -> set[Guarantee]:
-        """Returns the guarantees that fences of one kind cover. Raises NoOwnerReachable and NotReady."""
+    def _require_available(self, tombstones: list[RangeTombstone]) -> set[Guarantee]:
+        """Returns the guarantees that range tombstones of one kind cover. Raises Unavailable."""
         if not self._ownership.term:
             raise NotReady(
                 "not invalidated: this node has not joined a cluster yet; retry, or check its seeds"
             )
-        covered = self._guarantees(fences)
-        if not all(map(self._may_fence, covered)):
+        covered = self._guarantees(tombstones)
+        if not all(map(self._may_invalidate, covered)):
             raise NoOwnerReachable(
                 "not invalidated: some journaled or strict keys lack their majority or their holders; "
                 "start the missing nodes and retry"
             )
         return covered
 
-    def _may_fence(self, guarantee: Guarantee) -> bool:
-        """A fence may remove unavailable keys at any later time. Only volatile keys allow that."""
+    def _may_invalidate(self, guarantee: Guarantee) -> bool:
+        """A range tombstone may remove unavailable keys at any later time. Only volatile keys allow that."""
         current = self._ownership.configuration
         if guarantee is Guarantee.VOLATILE:
             return current.has_quorum(guarantee)
         return not current.refuses_keys(guarantee)
 
     def _has_reached_all(self, announcement: _Announcement, confirmed: Collection[str]) -> bool:
-        """Whether all present members got the announcement, and have confirmed its fences."""
+        """Whether all present members got the announcement, and have confirmed its range tombstones."""
         current = self._ownership.configuration
         return all(
             each in confirmed and current.joined(each, announcement.processes.get(each, 0))
@@ -443,40 +453,42 @@ class Invalidations:
             await self._agreement.changed(min(HEARTBEAT_MS, deadline - self._clock.now_ms()))
         return []
 
-    def next_version(self, above: int, fence_within_ms: int, fences: Sequence[Fence]) -> int:
-        """Serves `Transport.next_version`. Raises NotReady if this node could not apply the fences."""
+    def next_version(self, above: int, within_ms: int, tombstones: Sequence[RangeTombstone]) -> int:
+        """Serves `Transport.next_version`. Raises NotReady if this node could not apply `tombstones`."""
         version = self._shard.version_above(above)
         if version <= above:
             raise NotReady(f"not invalidated: the clock of {self._node_id} is over ten years behind another")
-        self._shard.source_versions.announcements.add(fences, version, fence_within_ms)
+        self._shard.source_versions.announcements.add(tombstones, version, within_ms)
         return version
 
-    async def apply(self, fences: Sequence[Fence]) -> Applied:
+    async def apply(self, tombstones: Sequence[RangeTombstone]) -> Applied:
         """Applies tag and prefix invalidations from another node.
 
         Raises NotReady for a version that this node's clock cannot follow, and for a slow disk.
         """
         removed, durable, has_known = 0, None, False
         sweeps: list[asyncio.Future[int]] = []
-        for _, group in groupby(fences, lambda fence: (fence.kind, fence.version)):
+        for _, group in groupby(tombstones, lambda tombstone: (tombstone.kind, tombstone.version)):
             together = list(group)
-            if new := list(filter(self._shard.fence, together)):
+            if new := list(filter(self._shard.add_range_tombstone, together)):
                 sweeps.append(self._remove(new))
             elif together[0].version > self._shard.latest_version:
                 raise NotReady("this node's clock is too far behind to apply the invalidation")
-            # A known fence may still be on its way to the disk.
-            durable = self._shard.disk.wait_for_fences(together, MAX_SYNC_MS) or durable
+            # A known range tombstone may still be on its way to the disk.
+            durable = self._shard.disk.wait_for_range_tombstones(together, MAX_SYNC_MS) or durable
             has_known |= new != together
             if len(sweeps) == CONCURRENT_SWEEPS:
                 removed += await sweeps.pop(0)
         for sweep in sweeps:
             removed += await sweep
-        # The sweep of a known fence, or of a later one, may not have ended.
+        # The sweep of a known range tombstone, or of a later one, may not have ended.
         if has_known and self._shard.running_sweeps:
             await asyncio.wait(self._shard.running_sweeps)
-        return await self._applied(removed, fences, durable)
+        return await self._applied(removed, tombstones, durable)
 
-    async def _applied(self, removed: int, fences: Sequence[Fence], durable: Deferred[str] | None) -> Applied:
+    async def _applied(
+        self, removed: int, tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None
+    ) -> Applied:
         """Waits for the disk. Raises NotReady if one that has not failed yet is too slow."""
         disk = self._shard.disk
         if durable is None:
@@ -489,29 +501,29 @@ class Invalidations:
             if (failure := durable.result()) and not disk.failure:
                 raise NotReady(f"invalidated, but not yet on the disk of {self._node_id}: {failure}")
         is_needed = failure and not self._ownership.configuration.has_left_behind(self._node_id)
-        disk_error = failure if is_needed and any(map(disk.may_hold, fences)) else ""
+        disk_error = failure if is_needed and any(map(disk.may_hold, tombstones)) else ""
         return Applied(removed, disk_error, is_unsaved=bool(failure))
 
     @property
     def is_syncing(self) -> bool:
-        """Whether fences that this node confirmed while it was excluded have yet to reach its slow disk."""
+        """Whether this node's slow disk still lacks range tombstones that it confirmed while excluded."""
         return self._unawaited_sync is not None and not self._unawaited_sync.done()
 
-    def _remove(self, fences: list[Fence]) -> asyncio.Future[int]:
-        """Removes the entries of fences of one kind and version, even if the caller is cancelled.
+    def _remove(self, tombstones: list[RangeTombstone]) -> asyncio.Future[int]:
+        """Removes the entries of range tombstones of one kind and version, even if the caller is cancelled.
 
-        The fences are already recorded, so nobody would remove the entries later.
+        The range tombstones are already recorded, so nobody would remove the entries later.
         """
-        sweep = asyncio.create_task(self._sweep(fences))
-        self._shard.running_sweeps[sweep] = fences
+        sweep = asyncio.create_task(self._sweep(tombstones))
+        self._shard.running_sweeps[sweep] = tombstones
         sweep.add_done_callback(self._shard.running_sweeps.pop)
         return asyncio.shield(sweep)
 
-    async def _sweep(self, fences: list[Fence]) -> int:
-        kind = fences[0].kind
+    async def _sweep(self, tombstones: list[RangeTombstone]) -> int:
+        kind = tombstones[0].kind
 
         def on_removed(key: str) -> bool:
-            if plain_kind(kind) is FenceKind.TAG:  # A request for a lease names no tags.
+            if plain_kind(kind) is RangeKind.TAG:  # A request for a lease names no tags.
                 self._shard.settling.changed(key)
             return self._ownership.is_primary(key)
 
@@ -520,28 +532,28 @@ class Invalidations:
 
         plain = plain_kind(kind)
         try:
-            return await self._sweeps.remove(fences, on_removed, None if kind is plain else is_spared)
+            return await self._sweeps.remove(tombstones, on_removed, None if kind is plain else is_spared)
         finally:
-            for fence in fences:
-                self._shard.changes.invalidated(Fence(plain, fence.pattern, fence.version))
+            for tombstone in tombstones:
+                self._shard.changes.invalidated(RangeTombstone(plain, tombstone.pattern, tombstone.version))
 
     async def propagate(self, timeout_ms: int) -> None:
-        """Sends fences to the nodes that lack them. Must be called often."""
+        """Sends range tombstones to the nodes that lack them. Must be called often."""
         await self.sender.send_backlogs(timeout_ms)
         self._shard.source_versions.announcements.prune()
         self._shard.source_versions.is_split &= self._may_have_other_side()
         self.recently_dead()
 
-    def _covered(self, fence: Fence) -> set[Guarantee]:
-        """Returns the guarantees of the keys that the fence may cover."""
-        covered = {policy.guarantee for policy in covered_policies(fence, self._shard.namespaces)}
+    def _covered(self, tombstone: RangeTombstone) -> set[Guarantee]:
+        """Returns the guarantees of the keys that the range tombstone may cover."""
+        covered = {policy.guarantee for policy in covered_policies(tombstone, self._shard.namespaces)}
         return self._ownership.configuration.placements.keys() & covered
 
     def recently_dead(self) -> list[str]:
-        """Returns the nodes that were declared dead within the last FENCE_MS.
+        """Returns the nodes that were declared dead within the last RANGE_TOMBSTONE_MS.
 
         They may still serve others, even if this node cannot reach them.
         """
         now = self._clock.now_ms()
         self._dead_since = {node_id: self._dead_since.get(node_id, now) for node_id in self._peers.view.dead}
-        return [node_id for node_id, since in self._dead_since.items() if now - since < FENCE_MS]
+        return [node_id for node_id, since in self._dead_since.items() if now - since < RANGE_TOMBSTONE_MS]

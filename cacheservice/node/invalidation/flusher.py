@@ -1,8 +1,8 @@
 """Gradual flushes: each covered entry becomes a miss at a moment that its key's hash gives.
 
 The configuration says which flushes there are (cluster/flushes.py), and each node carries them out alone. It
-rejects entries whose moment has passed (`Fences.ramps`), removes those that it holds, and records a fence at
-the end. Only volatile keys are covered.
+rejects entries whose moment has passed (`RangeTombstones.ramps`), removes those that it holds, and records a
+range tombstone at the end. Only volatile keys are covered.
 """
 
 from __future__ import annotations
@@ -20,7 +20,13 @@ from cacheservice.node.cluster.configuration import Flush
 from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, estimated, fits, is_carried
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import FENCE_MS, FLUSHED_KINDS, Fence, Ramp, plain_kind
+from cacheservice.node.shard.tombstones import (
+    FLUSHED_KINDS,
+    RANGE_TOMBSTONE_MS,
+    Ramp,
+    RangeTombstone,
+    plain_kind,
+)
 from cacheservice.store.bounds import REMOVALS_PER_STEP
 
 _log = logging.getLogger(__name__)
@@ -80,9 +86,9 @@ class Flusher:
         clock: Clock,
         ownership: Ownership,
         agreement: Agreement,
-        sweep: Callable[[list[Fence]], object],
+        sweep: Callable[[list[RangeTombstone]], object],
     ) -> None:
-        """`sweep` begins to remove the entries of recorded fences."""
+        """`sweep` begins to remove the entries of recorded range tombstones."""
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
@@ -96,15 +102,15 @@ class Flusher:
         self._must_search = asyncio.Event()
         self._has_overdue = False
         # These ramps only keep a restore from adding entries. The first term replaces them.
-        now = shard.fences.ramped_until = clock.now_ms()
+        now = shard.range_tombstones.ramped_until = clock.now_ms()
         saved = estimated(agreement.vote.accepted, clock.wall_ms())
-        shard.fences.ramps = [_ramp(flush, now - flush.elapsed_ms) for flush in saved]
+        shard.range_tombstones.ramps = [_ramp(flush, now - flush.elapsed_ms) for flush in saved]
 
     @property
     def is_behind(self) -> bool:
         """Whether this node has learned of a flush late, and may still hold entries that others removed."""
         sweeps = self._shard.running_sweeps.values()
-        return self._has_overdue or any(fences[0].kind in FLUSHED_KINDS.values() for fences in sweeps)
+        return self._has_overdue or any(tombstones[0].kind in FLUSHED_KINDS.values() for tombstones in sweeps)
 
     def remaining_ms(self) -> list[int]:
         """Returns the time that each flush in progress will still take."""
@@ -137,7 +143,8 @@ class Flusher:
             bound = f"at most {MAX_FLUSHES}, with {MAX_PATTERN_BYTES:,} bytes of tags and prefixes"
             raise ResourceExhausted(
                 f"no flush has begun: gradual flushes must be {bound}. {len(others)} are in progress or "
-                f"have ended in the last {FENCE_MS // 60_000} minutes; retry later, or invalidate at once",
+                f"have ended in the last {RANGE_TOMBSTONE_MS // 60_000} minutes; "
+                "retry later, or invalidate at once",
                 field="over_seconds",
                 bound=bound,
             )
@@ -174,7 +181,7 @@ class Flusher:
             is_new = flush not in self._began
             if is_new:
                 self._running[flush] = None
-                self._shard.settling.invalidated(_ramp(flush, began).fence)
+                self._shard.settling.invalidated(_ramp(flush, began).tombstone)
                 if (left_ms := began + flush.over_ms - now) > 0:
                     name = f"{plain_kind(flush.kind).name.lower()} {format_key(flush.pattern)}"
                     _log.info(
@@ -187,18 +194,18 @@ class Flusher:
         self._advance()
 
     def _advance(self) -> None:
-        """Lets the moments up to now pass, and replaces the ramps that have ended by fences."""
-        fences = self._shard.fences
-        now = fences.ramped_until = self._clock.now_ms()
-        fences.ramps = []
+        """Lets the moments up to now pass, and replaces the ramps that have ended by range tombstones."""
+        tombstones = self._shard.range_tombstones
+        now = tombstones.ramped_until = self._clock.now_ms()
+        tombstones.ramps = []
         for flush in list(self._running):
             ramp = _ramp(flush, self._began[flush])
             if now < ramp.began + ramp.over_ms:
-                fences.ramps.append(ramp)
+                tombstones.ramps.append(ramp)
                 continue
             del self._running[flush]
-            self._shard.fence(ramp.fence)
-            self._sweep([ramp.fence])
+            self._shard.add_range_tombstone(ramp.tombstone)
+            self._sweep([ramp.tombstone])
 
     async def run(self) -> None:
         while True:
@@ -233,9 +240,9 @@ class Flusher:
         self._has_overdue &= self._must_search.is_set()
 
     def _note(self, key: str, packed: bytes | None, *, may_remove: bool = False) -> None:
-        fences = self._shard.fences
-        moment = None if packed is None else fences.moment_of(key, packed)
-        if moment is not None and may_remove and moment <= fences.ramped_until:
+        tombstones = self._shard.range_tombstones
+        moment = None if packed is None else tombstones.moment_of(key, packed)
+        if moment is not None and may_remove and moment <= tombstones.ramped_until:
             self._shard.sweep_key(key, self._clock.now_ms())
         elif moment is not None:
             self._schedule.add(key, moment)
@@ -253,9 +260,9 @@ class Flusher:
     def key_changed(self, key: str, version: int) -> None:  # noqa: ARG002
         self._note(key, self._shard.store.peek(key, self._clock.now_ms()))
 
-    def invalidated(self, fence: Fence) -> None:
+    def invalidated(self, tombstone: RangeTombstone) -> None:
         pass
 
 
 def _ramp(flush: Flush, began: int) -> Ramp:
-    return Ramp(Fence(FLUSHED_KINDS[flush.kind], flush.pattern, flush.version), began, flush.over_ms)
+    return Ramp(RangeTombstone(FLUSHED_KINDS[flush.kind], flush.pattern, flush.version), began, flush.over_ms)

@@ -1,11 +1,11 @@
-"""Gets fences to the other nodes, and knows which of them still lack some.
+"""Gets range tombstones to the other nodes, and knows which of them still lack some.
 
 `send_now` serves a client that waits. It bypasses the backlogs, so that the count of removed entries is the
 client's own, and no other sweep delays it. All else that a peer may lack is in that peer's backlog, which
 `send_backlogs` delivers in batches.
 
-A peer has caught up once it has what was in its backlog when the term began. Fences that a member misses
-later need not count: their invalidation is acknowledged only after another term has excluded that member.
+A peer has caught up once it has what was in its backlog when the term began. What a member misses later
+need not count: that invalidation is acknowledged only after another term has excluded the member.
 """
 
 from __future__ import annotations
@@ -19,52 +19,59 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.shard.tombstones import FENCE_BYTES, FLUSHED_KINDS, Applied, Fence, Fences, fence_bytes
+from cacheservice.node.shard.tombstones import (
+    FLUSHED_KINDS,
+    RANGE_TOMBSTONE_BYTES,
+    Applied,
+    RangeTombstone,
+    RangeTombstones,
+    range_tombstone_bytes,
+)
 
-FENCES_PER_REQUEST = 1_000
-RELAYED_FENCES = 16_000
-"""Most recent fences that are relayed when a member is lost. A node relays each fence only once."""
+TOMBSTONES_PER_REQUEST = 1_000
+RELAYED_TOMBSTONES = 16_000
+"""Most recent range tombstones that are relayed when a member is lost. A node relays each only once."""
 
 
-def _travels(fence: Fence) -> bool:
+def _travels(tombstone: RangeTombstone) -> bool:
     """The end of a gradual flush does not: the other side of a partition would lose its entries at once."""
-    return fence.kind not in FLUSHED_KINDS.values()
+    return tombstone.kind not in FLUSHED_KINDS.values()
 
 
 class _Backlog:
-    """The fences that one process may lack, the oldest first."""
+    """The range tombstones that one process may lack, the oldest first."""
 
-    def __init__(self, fences: Iterable[Fence]) -> None:
-        self.fences = dict.fromkeys(filter(_travels, fences))
-        self.due = len(self.fences)
+    def __init__(self, tombstones: Iterable[RangeTombstone]) -> None:
+        self.tombstones = dict.fromkeys(filter(_travels, tombstones))
+        self.due = len(self.tombstones)
         """The process has caught up once this many have been delivered."""
-        self.size = sum(map(fence_bytes, self.fences))
+        self.size = sum(map(range_tombstone_bytes, self.tombstones))
 
-    def extend(self, fences: Iterable[Fence]) -> None:
-        new = dict.fromkeys(fence for fence in fences if _travels(fence) and fence not in self.fences)
-        self.fences.update(new)
-        self.size += sum(map(fence_bytes, new))
+    def extend(self, tombstones: Iterable[RangeTombstone]) -> None:
+        new = dict.fromkeys(each for each in tombstones if _travels(each) and each not in self.tombstones)
+        self.tombstones.update(new)
+        self.size += sum(map(range_tombstone_bytes, new))
 
-    def delivered(self, fences: Sequence[Fence]) -> None:
-        for fence in fences:
-            del self.fences[fence]
-            self.size -= fence_bytes(fence)
-        self.due = max(0, self.due - len(fences))
+    def delivered(self, tombstones: Sequence[RangeTombstone]) -> None:
+        for tombstone in tombstones:
+            del self.tombstones[tombstone]
+            self.size -= range_tombstone_bytes(tombstone)
+        self.due = max(0, self.due - len(tombstones))
 
 
-class FenceSender:
-    """Sends fences that are already in this node's table."""
+class RangeTombstoneSender:
+    """Sends range tombstones that are already in this node's table."""
 
     def __init__(
         self,
-        table: Fences,
+        table: RangeTombstones,
         transport: Transport,
         peers: Peers,
         ownership: Ownership,
         agreement: Agreement,
         on_gap: Callable[[], None],
     ) -> None:
-        """`on_gap` is called if a node will never get a fence, so that all entries must be compared."""
+        """Calls `on_gap` if a node will never get a range tombstone, so all entries must be compared."""
         self._table = table
         self._transport = transport
         self._peers = peers
@@ -74,7 +81,7 @@ class FenceSender:
         self._backlogs: dict[tuple[str, int], _Backlog] = {}
         """By node id and `MemberRecord.process`."""
         self._relayed = 0
-        """`Fences.added` when a member was last lost."""
+        """`RangeTombstones.added` when a member was last lost."""
 
     def processes(self) -> dict[str, int]:
         """Returns the other nodes that hold keys, each with its `MemberRecord.process`, or else 0."""
@@ -83,64 +90,68 @@ class FenceSender:
         return {node_id: records[node_id].process if node_id in records else 0 for node_id in sorted(others)}
 
     def term_began(self, before: Configuration) -> None:
-        """Makes the backlogs due. A lost member may have sent its latest fences to only some nodes."""
+        """Makes the backlogs due. Only some nodes may have the latest range tombstones of a lost member."""
         self._update_peers()
         relayed = []
         if not self._ownership.configuration.keeps_members_of(before):
-            relayed = self._table.latest(min(RELAYED_FENCES, self._table.added - self._relayed))
+            relayed = self._table.latest(min(RELAYED_TOMBSTONES, self._table.added - self._relayed))
             self._relayed = self._table.added
         self.require(relayed)
 
-    def require(self, fences: Sequence[Fence]) -> None:
-        """Queues fences that every node must have before it has caught up."""
+    def require(self, tombstones: Sequence[RangeTombstone]) -> None:
+        """Queues range tombstones that every node must have before it has caught up."""
         for peer in self._backlogs:
-            self._queue(peer, fences)
-            self._backlogs[peer].due = len(self._backlogs[peer].fences)
+            self._queue(peer, tombstones)
+            self._backlogs[peer].due = len(self._backlogs[peer].tombstones)
 
     def lacking(self) -> list[str]:
         """Returns the nodes that have not caught up."""
         return [node_id for (node_id, _), backlog in self._backlogs.items() if backlog.due]
 
-    async def send_now(self, node_ids: list[str], fences: list[Fence], timeout_ms: int) -> dict[str, Applied]:
-        """Returns the response of each node that has applied the fences.
+    async def send_now(
+        self, node_ids: list[str], tombstones: list[RangeTombstone], timeout_ms: int
+    ) -> dict[str, Applied]:
+        """Returns the response of each node that has applied the range tombstones.
 
-        All other nodes get the fences later, even if the caller is cancelled.
+        All other nodes get them later, even if the caller is cancelled.
         """
         applied: dict[str, Applied] = {}
         try:
-            results = await asyncio.gather(*(self._request(each, fences, timeout_ms) for each in node_ids))
+            results = await asyncio.gather(
+                *(self._request(each, tombstones, timeout_ms) for each in node_ids)
+            )
             applied = {each: result for each, result in zip(node_ids, results, strict=True) if result}
             return applied
         finally:
             for peer in self._backlogs:
                 if peer[0] not in applied:
-                    self._queue(peer, fences)
+                    self._queue(peer, tombstones)
 
     async def send_backlogs(self, timeout_ms: int) -> None:
         """Sends the reachable nodes what is queued now. Must be called often, by one task."""
         self._update_peers()
-        waiting = [peer for peer, backlog in self._backlogs.items() if backlog.fences]
+        waiting = [peer for peer, backlog in self._backlogs.items() if backlog.tombstones]
         await asyncio.gather(*(self._drain(peer[0], self._backlogs[peer], timeout_ms) for peer in waiting))
 
     def _update_peers(self) -> None:
         """A new process starts with the whole table."""
         peers = self.processes().items()
-        fences = list(self._table) if peers - self._backlogs.keys() else []
-        self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(fences) for peer in peers}
+        tombstones = list(self._table) if peers - self._backlogs.keys() else []
+        self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(tombstones) for peer in peers}
 
-    def _queue(self, peer: tuple[str, int], fences: Sequence[Fence]) -> None:
+    def _queue(self, peer: tuple[str, int], tombstones: Sequence[RangeTombstone]) -> None:
         """A backlog that grows to twice the bytes of the table is replaced by the table."""
         backlog = self._backlogs[peer]
-        backlog.extend(fences)
-        if backlog.size > 2 * self._table.size + FENCES_PER_REQUEST * FENCE_BYTES:
+        backlog.extend(tombstones)
+        if backlog.size > 2 * self._table.size + TOMBSTONES_PER_REQUEST * RANGE_TOMBSTONE_BYTES:
             self._backlogs[peer] = _Backlog(self._table)
             has_record = peer[1] > 0
-            if has_record and any(fence.version <= self._table.forgotten for fence in backlog.fences):
+            if has_record and any(each.version <= self._table.forgotten for each in backlog.tombstones):
                 self._on_gap()
 
     async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:
-        for _ in range(0, len(backlog.fences), FENCES_PER_REQUEST):
-            batch = list(islice(backlog.fences, FENCES_PER_REQUEST))
+        for _ in range(0, len(backlog.tombstones), TOMBSTONES_PER_REQUEST):
+            batch = list(islice(backlog.tombstones, TOMBSTONES_PER_REQUEST))
             if node_id in self._peers.unreachable:
                 return
             applied = await self._request(node_id, batch, timeout_ms)
@@ -151,9 +162,11 @@ class FenceSender:
                 return
             backlog.delivered(batch)
 
-    async def _request(self, node_id: str, fences: list[Fence], timeout_ms: int) -> Applied | None:
+    async def _request(
+        self, node_id: str, tombstones: list[RangeTombstone], timeout_ms: int
+    ) -> Applied | None:
         try:
-            return await self._transport.invalidate(node_id, fences, timeout_ms=timeout_ms)
+            return await self._transport.invalidate(node_id, tombstones, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
             self._agreement.suspect(node_id)

@@ -9,5 +9,5 @@ A write passes these modules in turn:
     arrival              decides conflicts, and changes the entries
     outbox_replication   tells the replicas at the origin to drop their copies
 
-Tags, prefixes and gaps pass through `fences`. `comparison` and `warming` repair a gap.
+Tags, prefixes and gaps pass through `invalidations`. `comparison` and `warming` repair a gap.
 """

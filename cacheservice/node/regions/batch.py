@@ -19,7 +19,7 @@ MAX_ATTEMPTS: Final = 4
 def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
     """Returns the key's entry, unless a sweep in progress is about to remove it."""
     stored = shard.store.peek(key, now)
-    if stored is None or shard.fences.covers(key, stored):
+    if stored is None or shard.range_tombstones.covers(key, stored):
         return None
     return shard.compression.decompress(stored)
 
@@ -27,7 +27,8 @@ def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
 def may_leave(shard: Shard, key: str, packed: Packed) -> bool:
     """Whether no flush covers the entry. In another region it would get a version above that flush."""
     return not (
-        shard.fences.ramps and shard.fences.flushed_by(key, tags_of(packed), source_version_of(packed))
+        shard.range_tombstones.ramps
+        and shard.range_tombstones.flushed_by(key, tags_of(packed), source_version_of(packed))
     )
 
 

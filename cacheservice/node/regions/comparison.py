@@ -21,7 +21,7 @@ from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
 from cacheservice.node.regions.outbox.outbox import Outbox
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import Packed, unpack
 
 ROUND_ROWS = 4 * BATCH_ROWS
@@ -134,10 +134,11 @@ class Comparison:
     async def _work(self, job: _Job) -> None:
         shard, modes = self._shard, self._shard.namespaces.region_modes()
         if not job.has_begun:
-            shard.settling.invalidated(Fence(FenceKind.PREFIX, "", 0))  # The gap may hide any deletion.
+            # The gap may hide any deletion.
+            shard.settling.invalidated(RangeTombstone(RangeKind.PREFIX, "", 0))
             is_first = self._members.all()[:1] == [self._members.node_id]
             if is_first and job.gap.name == self._outbox.region and RegionMode.INVALIDATE in modes:
-                await self._invalidations.invalidate_here(FenceKind.UNCOPIED, [""], TIMEOUT_MS)
+                await self._invalidations.invalidate_here(RangeKind.UNCOPIED, [""], TIMEOUT_MS)
             await self._remove(list(filter(self._is_copied, shard.leases.leased_keys())))
             job.has_begun = True
         if RegionMode.COPY in modes:
@@ -168,9 +169,9 @@ class Comparison:
     def _outdate_evicted(self) -> None:
         """Evicted entries were not compared, but near caches and the latest snapshot may still have them."""
         shard, version = self._shard, self._shard.next_version()
-        shard.changes.invalidated(Fence(FenceKind.PREFIX, "", version))
+        shard.changes.invalidated(RangeTombstone(RangeKind.PREFIX, "", version))
         if any(part.stats.evictions for part in shard.store.parts.values()):
-            shard.disk.outdate_covered(Fence(FenceKind.SHARED_PREFIX, "", version))
+            shard.disk.outdate_covered(RangeTombstone(RangeKind.SHARED_PREFIX, "", version))
 
     async def _compare(self, gap: Row, keys: list[str]) -> None:
         """Asks the gap's origin, or else a region that has compared its own entries already."""

@@ -34,19 +34,19 @@ from cacheservice.node.regions.arrival import Arrival, removal
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.calls import Link, Members
 from cacheservice.node.regions.comparison import Comparison, differs
-from cacheservice.node.regions.fences import RegionFences
+from cacheservice.node.regions.invalidations import RegionInvalidations
 from cacheservice.node.regions.outbox.outbox import PENDING, UNNEEDED, Outbox, Peer
 from cacheservice.node.regions.outbox.recorder import Recorder
 from cacheservice.node.regions.outbox_replication import OutboxReplication
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind, InvalidationResult
+from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind, RangeTombstone
 from cacheservice.node.tasks import resolve
 
 _log = logging.getLogger(__name__)
 
-FENCES_PER_BATCH = 32
+INVALIDATIONS_PER_BATCH = 32
 UNSENT_MS = 1_000
 MAX_PATH = 7
 MAX_UNLISTED = 8
@@ -92,7 +92,9 @@ class Regions(ClusterObserver):
         self.recorder = Recorder(shard, clock, outbox, self.outbox_replication.backups)
         self._comparison = Comparison(shard, clock, outbox, members, links, invalidations, self._authority)
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
-        self._fences = RegionFences(shard, clock, outbox, members, agreement, invalidations, warming.begin)
+        self._invalidations = RegionInvalidations(
+            shard, clock, outbox, members, agreement, invalidations, warming.begin
+        )
         self._senders = [
             Sender(
                 shard,
@@ -109,7 +111,7 @@ class Regions(ClusterObserver):
             for link in links.values()
             for queue, max_rows, may_send in (
                 (link.peer.keys, BATCH_ROWS, ownership.is_serving),
-                (link.peer.others, FENCES_PER_BATCH, lambda: members.is_leader),
+                (link.peer.others, INVALIDATIONS_PER_BATCH, lambda: members.is_leader),
             )
         ]
 
@@ -121,7 +123,9 @@ class Regions(ClusterObserver):
             for sender in self._senders:
                 tasks.create_task(sender.run())
 
-    def term_began(self, before: Configuration, *, has_served: bool, repeated: Sequence[Fence]) -> None:
+    def term_began(
+        self, before: Configuration, *, has_served: bool, repeated: Sequence[RangeTombstone]
+    ) -> None:
         current = self._ownership.configuration
         self._authority.term_began(before, current)
         is_first = self._ownership.joined > 0 and not self._has_joined
@@ -141,23 +145,23 @@ class Regions(ClusterObserver):
         elif is_lost and not before.is_moving:
             _log.warning("other regions may lack the changes that the lost nodes made in their last second")
         self.outbox_replication.term_began(before)
-        self._fences.repeat(repeated)
+        self._invalidations.repeat(repeated)
         if is_founder or is_lost:
             for peer in self.outbox.peers:
                 self._warming.begin(peer.name)
 
     def invalidate(
         self,
-        kind: FenceKind,
+        kind: RangeKind,
         patterns: list[str],
         timeout_ms: int,
         over_ms: int,
-        invalidate_here: Callable[[FenceKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]],
+        invalidate_here: Callable[[RangeKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]],
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Also queues the invalidation for the other regions, unless it covers only local namespaces."""
-        prefixes = patterns if kind is FenceKind.PREFIX else [""]
+        prefixes = patterns if kind is RangeKind.PREFIX else [""]
         if any(map(self._shard.namespaces.region_modes, prefixes)):
-            return self._fences.invalidate(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
+            return self._invalidations.invalidate(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
         return invalidate_here(kind, patterns, timeout_ms, over_ms)
 
     @property
@@ -199,7 +203,7 @@ class Regions(ClusterObserver):
             if request.action is Action.PULL:
                 return await self._warming.serve(request)
             if is_for_all:
-                response = Response(await self._fences.apply(request.rows, timeout_ms))
+                response = Response(await self._invalidations.apply(request.rows, timeout_ms))
             else:
                 response = await self._members.route(request, timeout_ms // 2)
         except PeerUnreachable as failure:

@@ -88,7 +88,7 @@ class Reconciliation:
         placed = self._ownership.served_under.placements.get(Guarantee.VOLATILE)
         if placed is None or not placed.is_minority:
             return False
-        return self._forked.has_gap or self._shard.fences.forgotten > placed.forks[-1]
+        return self._forked.has_gap or self._shard.range_tombstones.forgotten > placed.forks[-1]
 
     def offer_all(self) -> None:
         """Has all entries offered once the node is a member, because they come from files without a vote."""
@@ -301,18 +301,18 @@ class Reconciliation:
         return _Verdict.TAKE
 
     def _is_invalidated(self, key: str, ours: Entry | None, theirs: Entry, is_fork: bool) -> bool:
-        """Whether a fence covers the offered entry, or one that is forgotten may have."""
-        fences, written = self._shard.fences, self._written(key, theirs)
-        forgotten = fences.forgotten_for(key, theirs.tags)
+        """Whether a range tombstone covers the offered entry, or one that is forgotten may have."""
+        range_tombstones, written = self._shard.range_tombstones, self._written(key, theirs)
+        forgotten = range_tombstones.forgotten_for(key, theirs.tags)
         is_next_version = ours is not None and theirs.source_version == ours.version
         if not is_fork or is_next_version or forgotten < self._ownership.configuration.listed_since:
-            forgotten = 0  # The other side has applied that fence, or the entry here has survived it.
-        return max(fences.above(key, theirs.tags), forgotten) >= written
+            forgotten = 0  # The other side has applied it, or the entry here has survived it.
+        return max(range_tombstones.above(key, theirs.tags), forgotten) >= written
 
     def _written(self, key: str, theirs: Entry) -> int:
-        """Returns the version of the offered contents, to be compared with this side's fences."""
+        """Returns the version of the offered contents, to be compared with this side's range tombstones."""
         written = theirs.source_version or theirs.version
-        if self._is_volatile(key):  # The other side's clock may be ahead of this side's fences.
+        if self._is_volatile(key):  # The other side's clock may be ahead of this side's range tombstones.
             age_ms = self._clock.now_ms() - _valid_at(theirs)
             written = min(written, max(1, self._clock.wall_ms() - age_ms) << LOGICAL_BITS)
         return written
@@ -329,7 +329,7 @@ class Reconciliation:
         shard, now, version, stored = self._shard, self._clock.now_ms(), self._shard.next_version(), None
         if entry is not None and not entry.absent:
             written = self._written(key, entry)
-            flush = shard.fences.flushed_by(key, entry.tags, written)
+            flush = shard.range_tombstones.flushed_by(key, entry.tags, written)
             # Each of the other side's holders offers the entry. The source version marks it as taken.
             entry.source_version = entry.version if is_fork and entry.version < version else 0
             if flush and not 0 < entry.source_version < flush:

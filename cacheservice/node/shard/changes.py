@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.shard.tombstones import RangeTombstone
 
 
 class ChangeListener(Protocol):
@@ -13,7 +13,7 @@ class ChangeListener(Protocol):
     def key_changed(self, key: str, version: int) -> None:
         """Reports that a client or another node has written or deleted a key."""
 
-    def invalidated(self, fence: Fence) -> None:
+    def invalidated(self, tombstone: RangeTombstone) -> None:
         """Reports that the entries with a tag or prefix have been removed."""
 
 
@@ -28,6 +28,6 @@ class ChangeFeed:
         for listener in self.listeners:
             listener.key_changed(key, version)
 
-    def invalidated(self, fence: Fence) -> None:
+    def invalidated(self, tombstone: RangeTombstone) -> None:
         for listener in self.listeners:
-            listener.invalidated(fence)
+            listener.invalidated(tombstone)

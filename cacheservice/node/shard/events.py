@@ -10,7 +10,7 @@ from typing import NamedTuple
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import UNRESTRICTED, Budget, text_bytes
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 
 WATCHER_BYTES = 16 * 1024
 """Minimum number of bytes that a watcher is charged to its memory budget."""
@@ -32,7 +32,7 @@ MAX_BACKLOG = 10_000
 class ChangeEvent(NamedTuple):
     """A write or deletion of one entry, or an invalidation of many."""
 
-    kind: FenceKind | None
+    kind: RangeKind | None
     """None if `name` is a single key; otherwise it is a tag or prefix."""
     name: str
     version: int
@@ -221,11 +221,12 @@ class Events:
             for backlog in backlogs:
                 backlog.add(gap)
 
-    def invalidated(self, fence: Fence) -> None:
-        """Reports an invalidation. Must be called when everything that the fence covers has been removed."""
-        notification = self._notification(ChangeEvent(fence.kind, fence.pattern, fence.version))
+    def invalidated(self, tombstone: RangeTombstone) -> None:
+        """Reports an invalidation. Must be called when everything that it covers has been removed."""
+        kind, pattern, version = tombstone
+        notification = self._notification(ChangeEvent(kind, pattern, version))
         for prefixes, backlogs in self._watchers.items():
-            if fence.kind is FenceKind.TAG or any(_overlap(prefix, fence.pattern) for prefix in prefixes):
+            if kind is RangeKind.TAG or any(_overlap(prefix, pattern) for prefix in prefixes):
                 for backlog in backlogs:
                     backlog.add(notification)
 

@@ -45,7 +45,8 @@ def merge(shard: Shard, change: Change, *, cold: bool = False) -> int:
 
 def merge_many(shard: Shard, changes: Sequence[Change], *, cold: bool = False) -> list[int]:
     """Applies the changes in order; see `merge`."""
-    now, has_fences = shard.clock.now_ms(), len(shard.fences) > 0 or len(shard.fences.ramps) > 0
+    now = shard.clock.now_ms()
+    has_range_tombstones = len(shard.range_tombstones) > 0 or len(shard.range_tombstones.ramps) > 0
     observed = -1
     versions: list[int] = []
     for change in changes:
@@ -53,7 +54,7 @@ def merge_many(shard: Shard, changes: Sequence[Change], *, cold: bool = False) -
             observed = change.version
         if change.lease is not None or shard.leases.may_exist:
             _merge_lease(shard, change)
-        held = _merge(shard, change, now, has_fences, cold) if change.version <= observed else 0
+        held = _merge(shard, change, now, has_range_tombstones, cold) if change.version <= observed else 0
         if change.completions or change.key in shard.completions.histories:
             _merge_completions(shard, change, held, now)
         versions.append(held)
@@ -105,7 +106,7 @@ def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> Non
         shard.completions.lose(change.key, change.version, now)
 
 
-def _merge(shard: Shard, change: Change, now: int, has_fences: bool, cold: bool) -> int:
+def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, cold: bool) -> int:
     key, version, packed = change.key, change.version, change.packed
     current = shard.store.peek(key, now)
     if change.kind:
@@ -122,13 +123,15 @@ def _merge(shard: Shard, change: Change, now: int, has_fences: bool, cold: bool)
         return version
     if packed is None and shard.settling.is_on and shard.tombstones.version(key) < version:
         shard.settling.changed(key)  # Even if a later write has overtaken the deletion.
-    if has_fences and (shard.fences.covers(key, packed) if packed else shard.fences.above(key) >= version):
+    if has_range_tombstones and (
+        shard.range_tombstones.covers(key, packed) if packed else shard.range_tombstones.above(key) >= version
+    ):
         if current is not None and version_of(current) < version:
             # The entry here was overwritten before the newer one was invalidated.
             shard.remove(key, version)
         shard.tombstones.written(key, version)
         shard.outdate_on_disk(key)
-        # The fence stands in for a tombstone. For a strict key, 0 would fail the request as "no room".
+        # The range tombstone stands for the key's. For a strict key, 0 would fail the request as "no room".
         return version if packed is None or shard.namespaces.of(key).is_strict else 0
     tombstones = shard.tombstones
     removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.is_retaining else 0

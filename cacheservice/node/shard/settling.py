@@ -16,7 +16,7 @@ from xxhash import xxh3_64_intdigest
 from cacheservice.clock import Clock
 from cacheservice.keys import is_in_database_0, namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, Fence, FenceKind, plain_kind
+from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import Entry, Packed, is_collection, is_provisional, ttl_of, unpack, value_start
 
 SLOT_BITS: Final = 18
@@ -61,7 +61,7 @@ class Settling:
         """Number of entries whose life was limited to a window."""
         self._clock = clock
         self._namespaces = namespaces
-        self._fences = {kind: ChangeTimes() for kind in (FenceKind.TAG, FenceKind.PREFIX) if self.is_on}
+        self._patterns = {kind: ChangeTimes() for kind in (RangeKind.TAG, RangeKind.PREFIX) if self.is_on}
         self._prefix_lengths: dict[int, int] = {}
         """By length, when a prefix was last invalidated."""
         self._database_0_flushed_at = LONG_AGO
@@ -89,16 +89,16 @@ class Settling:
         elif is_collection(packed) and not unpack(Packed(packed[: value_start(packed)])).is_fresh(now):
             self.changed(key)  # Removed, except for its request ids.
 
-    def invalidated(self, fence: Fence) -> None:
+    def invalidated(self, tombstone: RangeTombstone) -> None:
         """Opens the window of a tag or prefix."""
         if not self.is_on:
             return
-        if fence.kind in DATABASE_0_KINDS:
+        if tombstone.kind in DATABASE_0_KINDS:
             self._database_0_flushed_at = self._clock.now_ms()
         else:
-            self._fences[plain_kind(fence.kind)].record(fence.pattern, self._clock.now_ms())
-            if plain_kind(fence.kind) is FenceKind.PREFIX:
-                self._prefix_lengths[len(fence.pattern)] = self._clock.now_ms()
+            self._patterns[plain_kind(tombstone.kind)].record(tombstone.pattern, self._clock.now_ms())
+            if plain_kind(tombstone.kind) is RangeKind.PREFIX:
+                self._prefix_lengths[len(tombstone.pattern)] = self._clock.now_ms()
 
     def term_began(self, is_holder: Callable[[str], bool], *, has_gap: bool) -> None:
         """Notes whose changes this node receives from now on. With `has_gap`, it may have missed any."""
@@ -118,9 +118,9 @@ class Settling:
         times = [self._known_since, self._times(key).latest(key)]
         if is_in_database_0(key):
             times.append(self._database_0_flushed_at)
-        times += [self._fences[FenceKind.TAG].latest(tag) for tag in tags]
+        times += [self._patterns[RangeKind.TAG].latest(tag) for tag in tags]
         times += [
-            self._fences[FenceKind.PREFIX].latest(key[:length])
+            self._patterns[RangeKind.PREFIX].latest(key[:length])
             for length, time in self._prefix_lengths.items()
             if time > horizon
         ]

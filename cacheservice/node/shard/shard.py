@@ -26,7 +26,7 @@ from cacheservice.node.shard.source_versions import SourceVersions
 from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters
-from cacheservice.node.shard.tombstones import FLUSHED_KINDS, Fence, Fences, Tombstones
+from cacheservice.node.shard.tombstones import FLUSHED_KINDS, RangeTombstone, RangeTombstones, Tombstones
 from cacheservice.node.shard.unconfirmed import Unconfirmed
 from cacheservice.store import (
     CompressedEntry,
@@ -71,10 +71,10 @@ class Shard:
         self.compression = compression or Compression(store, namespaces)
         """Decompresses stored entries. Version, times and tags can be read without it."""
         self.budgets = budgets or Budgets()
-        self.fences = Fences(clock, self.budgets, namespaces)
-        self.source_versions = SourceVersions(store, clock, self.fences, namespaces)
-        self.running_sweeps: dict[Task[int], list[Fence]] = {}
-        """The fences whose entries the store may still hold, by the task that removes them."""
+        self.range_tombstones = RangeTombstones(clock, self.budgets, namespaces)
+        self.source_versions = SourceVersions(store, clock, self.range_tombstones, namespaces)
+        self.running_sweeps: dict[Task[int], list[RangeTombstone]] = {}
+        """The range tombstones whose entries the store may still hold, by the task that removes them."""
         self.leases = Leases(clock, random, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
         self.absences = Absences(self.budgets)
@@ -143,11 +143,11 @@ class Shard:
 
     def sweep_key(self, key: str, now: int) -> None:
         """Removes an invalidated entry ahead of its sweep, so that no write derives from it."""
-        packed = self.store.peek(key, now) if self.running_sweeps or self.fences.ramps else None
-        if packed is not None and self.fences.covers(key, packed):
+        packed = self.store.peek(key, now) if self.running_sweeps or self.range_tombstones.ramps else None
+        if packed is not None and self.range_tombstones.covers(key, packed):
             self.store.drop(key)
             self.part(key).stats.invalidated += 1
-            is_ramped = self.fences.moment_of(key, packed) is not None
+            is_ramped = self.range_tombstones.moment_of(key, packed) is not None
             if is_ramped:  # No event for the whole pattern follows soon. See `discard` for the version.
                 self.changes.key_changed(key, version_of(packed) + 1)
             if not is_ramped or self.settling.window_end(key, tags_of(packed), now) is not None:
@@ -221,17 +221,17 @@ class Shard:
         """Number of versions that showed that some node's clock is more than a minute ahead of this one's."""
         return self.version_clock.too_far_ahead
 
-    def fence(self, fence: Fence) -> bool:
+    def add_range_tombstone(self, tombstone: RangeTombstone) -> bool:
         """Records a tag or prefix invalidation, to reject older entries; returns False if it is not new.
 
         Entries that are already here must be removed by the caller.
         """
-        is_new = self.version_clock.observe(fence.version) and self.fences.add(fence)
-        self.source_versions.announcements.arrived(fence)
-        if is_new and fence.kind not in FLUSHED_KINDS.values():  # Its window opened when the flush began.
-            self.settling.invalidated(fence)
+        is_new = self.version_clock.observe(tombstone.version) and self.range_tombstones.add(tombstone)
+        self.source_versions.announcements.arrived(tombstone)
+        if is_new and tombstone.kind not in FLUSHED_KINDS.values():  # Its window opened with the flush.
+            self.settling.invalidated(tombstone)
         if is_new:
-            self.disk.fenced(fence)
+            self.disk.invalidated(tombstone)
         return is_new
 
     def version(self, key: str) -> int:
@@ -249,7 +249,9 @@ class Shard:
         """Returns why a value that was loaded with this lease must not be stored, or None."""
         lease_version = version_in(token)
         if lease_version <= max(
-            self.version(key), self.fences.above(key, tags), self.fences.forgotten_for(key, tags)
+            self.version(key),
+            self.range_tombstones.above(key, tags),
+            self.range_tombstones.forgotten_for(key, tags),
         ):
             return NotStored.LEASE_VOID if lease_version else NotStored.LEASE_UNKNOWN
         if not self.leases.is_held_with(key, token):

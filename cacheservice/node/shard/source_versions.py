@@ -1,9 +1,9 @@
 """Keeps a read-modify-write from carrying an entry's contents past an invalidation.
 
-A fence's version is chosen before the fence arrives. A touch or an edit in between gives old contents a
-higher version, so the new entry keeps its *source version*, and fences compare that.
-That happens only while an announced fence covers the source. So a fence that arrives after its invalidation
-has failed spares the edits that were made since.
+A range tombstone's version is chosen before it arrives. A touch or an edit in between gives old contents a
+higher version, so the new entry keeps its *source version*, and range tombstones compare that.
+That happens only while an announced range tombstone covers the source. So one that arrives after its
+invalidation has failed spares the edits that were made since.
 
 A gradual flush needs no announcement. If an entry derives from a covered one although its own key's moment
 has passed, its source version is the flush's version, and it is removed at the end.
@@ -20,44 +20,51 @@ from typing import Final
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.shard.namespaces import Guarantee, Namespaces
-from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind, Fences, plain_kind, spares
+from cacheservice.node.shard.tombstones import (
+    RANGE_TOMBSTONE_MS,
+    RangeKind,
+    RangeTombstone,
+    RangeTombstones,
+    plain_kind,
+    spares,
+)
 from cacheservice.store import Entry, PartitionedStore, Store, source_version_of, tags_of
 
 JOIN_MS: Final = 5_000
 """How long after a node has joined it may turn out to come from the other side of a partition."""
 MAX_ANNOUNCED: Final = 50_000
-"""Maximum number of announced fences that a node keeps. It refuses further ones."""
-_FENCE_VERSIONS: Final = FENCE_MS << LOGICAL_BITS
+"""Maximum number of announced range tombstones that a node keeps. It refuses further ones."""
+_REMEMBERED_VERSIONS: Final = RANGE_TOMBSTONE_MS << LOGICAL_BITS
 
 
 class Announcements:
-    """The fences that are on their way, each with this node's version at the time of its announcement."""
+    """The range tombstones that are on their way, each with this node's version when it was announced."""
 
     def __init__(self, clock: Clock, namespaces: Namespaces) -> None:
         self._clock = clock
         self._namespaces = namespaces
-        self._by_pattern: dict[str, list[tuple[Fence, int]]] = {}
-        """Each fence with the time at which its announcement expires."""
+        self._by_pattern: dict[str, list[tuple[RangeTombstone, int]]] = {}
+        """Each range tombstone with the time at which its announcement expires."""
         self._count = 0
         self._prefix_lengths: set[int] = set()
 
-    def add(self, fences: Sequence[Fence], version: int, within_ms: int) -> None:
-        """Expects the fences for that long. Raises NotReady if there is no room for them."""
-        until = self._clock.now_ms() + min(within_ms, FENCE_MS)
-        if self._count + len(fences) > MAX_ANNOUNCED:
+    def add(self, tombstones: Sequence[RangeTombstone], version: int, within_ms: int) -> None:
+        """Expects the range tombstones for that long. Raises NotReady if there is no room for them."""
+        until = self._clock.now_ms() + min(within_ms, RANGE_TOMBSTONE_MS)
+        if self._count + len(tombstones) > MAX_ANNOUNCED:
             raise NotReady(f"not invalidated: {self._count:,} other tags and prefixes are being invalidated")
-        self._count += len(fences)
-        for kind, pattern, _ in fences:
-            self._by_pattern.setdefault(pattern, []).append((Fence(kind, pattern, version), until))
-            if plain_kind(kind) is FenceKind.PREFIX:
+        self._count += len(tombstones)
+        for kind, pattern, _ in tombstones:
+            self._by_pattern.setdefault(pattern, []).append((RangeTombstone(kind, pattern, version), until))
+            if plain_kind(kind) is RangeKind.PREFIX:
                 self._prefix_lengths.add(len(pattern))
 
-    def arrived(self, fence: Fence) -> None:
-        """Forgets the announcements whose entries the fence removes."""
-        rows = self._by_pattern.get(fence.pattern, [])
+    def arrived(self, tombstone: RangeTombstone) -> None:
+        """Forgets the announcements whose entries the range tombstone removes."""
+        rows = self._by_pattern.get(tombstone.pattern, [])
         self._keep(
-            fence.pattern,
-            [row for row in rows if row[0].kind is not fence.kind or row[0].version > fence.version],
+            tombstone.pattern,
+            [row for row in rows if row[0].kind is not tombstone.kind or row[0].version > tombstone.version],
         )
 
     def prune(self) -> None:
@@ -66,7 +73,7 @@ class Announcements:
         for pattern, rows in list(self._by_pattern.items()):
             self._keep(pattern, [row for row in rows if now < row[1]])
 
-    def _keep(self, pattern: str, rows: list[tuple[Fence, int]]) -> None:
+    def _keep(self, pattern: str, rows: list[tuple[RangeTombstone, int]]) -> None:
         self._count += len(rows) - len(self._by_pattern.pop(pattern, []))
         if rows:
             self._by_pattern[pattern] = rows
@@ -77,13 +84,13 @@ class Announcements:
         """Whether an invalidation in progress must remove such an entry."""
         if not self._count:
             return False
-        names = [(FenceKind.TAG, tag) for tag in tags]
-        names += [(FenceKind.PREFIX, key[:length]) for length in self._prefix_lengths]
+        names = [(RangeKind.TAG, tag) for tag in tags]
+        names += [(RangeKind.PREFIX, key[:length]) for length in self._prefix_lengths]
         return any(
-            plain_kind(fence.kind) is kind and not spares(fence.kind, key, self._namespaces)
+            plain_kind(tombstone.kind) is kind and not spares(tombstone.kind, key, self._namespaces)
             for kind, pattern in names
-            for fence, until in self._by_pattern.get(pattern, [])
-            if now < until and source_version <= fence.version
+            for tombstone, until in self._by_pattern.get(pattern, [])
+            if now < until and source_version <= tombstone.version
         )
 
 
@@ -91,14 +98,18 @@ class SourceVersions:
     """Decides the `Entry.source_version` of a primary's writes."""
 
     def __init__(
-        self, store: Store | PartitionedStore, clock: Clock, fences: Fences, namespaces: Namespaces
+        self,
+        store: Store | PartitionedStore,
+        clock: Clock,
+        tombstones: RangeTombstones,
+        namespaces: Namespaces,
     ) -> None:
         self.announcements = Announcements(clock, namespaces)
         self.is_split = False
         """Whether there may be a partition whose sides have not been merged."""
         self._store = store
         self._clock = clock
-        self._fences = fences
+        self._range_tombstones = tombstones
         self._namespaces = namespaces
         self._joining_until = clock.now_ms()
         self._since = 0
@@ -122,24 +133,29 @@ class SourceVersions:
     def inherit(self, key: str, entry: Entry, source: int, now: int) -> None:
         """Sets the source version of a new entry. `source` is the lowest that its write has read, or 0."""
         entry.source_version = 0
-        flush = self._fences.flushed_by(key, entry.tags, source) if source else 0
+        flush = self._range_tombstones.flushed_by(key, entry.tags, source) if source else 0
         if source and (
             flush
             or (self._records_all(now) and self._namespaces.of(key).guarantee is Guarantee.VOLATILE)
             or self.announcements.cover(key, entry.tags, source, now)
         ):
-            floor = self._above_past_fences(key, entry, now)
+            floor = self._above_past_invalidations(key, entry, now)
             if flush:
-                is_due = self._fences.above(key, entry.tags) >= flush - 1
+                is_due = self._range_tombstones.above(key, entry.tags) >= flush - 1
                 floor = min(floor, flush if is_due else flush - 1)
             source_version = max(source, floor)
             entry.source_version = source_version if source_version < entry.version else 0
 
-    def _above_past_fences(self, key: str, entry: Entry, now: int) -> int:
-        """Returns a source version that no past fence covers. One with another key or tags may be older."""
-        # Another node, or a disk, may still have fences that this node has dropped or never had.
-        unknown = max(self._fences.forgotten_for(key, entry.tags), entry.version - _FENCE_VERSIONS)
+    def _above_past_invalidations(self, key: str, entry: Entry, now: int) -> int:
+        """Returns a source version that no past range tombstone covers.
+
+        A source with another key or other tags may be older.
+        """
+        # Another node, or a disk, may still have range tombstones that this node has dropped or never had.
+        unknown = max(
+            self._range_tombstones.forgotten_for(key, entry.tags), entry.version - _REMEMBERED_VERSIONS
+        )
         replaced = self._store.peek(key, now)
         if replaced is not None and tags_of(replaced) == entry.tags:
             unknown = min(unknown, source_version_of(replaced) - 1)  # It has survived them.
-        return max(unknown, self._fences.above(key, entry.tags)) + 1
+        return max(unknown, self._range_tombstones.above(key, entry.tags)) + 1

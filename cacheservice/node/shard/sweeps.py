@@ -10,7 +10,7 @@ from typing import NamedTuple
 from cacheservice.clock import Clock
 from cacheservice.keys import namespace_of
 from cacheservice.node.shard.compression import Compression, size_of
-from cacheservice.node.shard.tombstones import Fence, FenceKind, plain_kind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import PartitionedStore, Store, Usage, dead_before
 from cacheservice.store.entry import value_start
 
@@ -43,16 +43,17 @@ class Sweeps:
 
     async def remove(
         self,
-        fences: list[Fence],
+        tombstones: list[RangeTombstone],
         counts: Callable[[str], bool],
         is_spared: Callable[[str], bool] | None = None,
     ) -> int:
-        """Removes the entries of fences of one kind and version; returns how many satisfy `counts(key)`.
+        """Removes the entries that `tombstones` cover; returns how many satisfy `counts(key)`.
 
+        All must have one kind and version.
         By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
         """
-        patterns, version = [fence.pattern for fence in fences], fences[0].version
-        if plain_kind(fences[0].kind) is FenceKind.TAG:
+        patterns, version = [tombstone.pattern for tombstone in tombstones], tombstones[0].version
+        if plain_kind(tombstones[0].kind) is RangeKind.TAG:
             steps = self._store.invalidate_tag(patterns, version, is_spared)
         else:
             steps = (

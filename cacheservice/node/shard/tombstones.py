@@ -1,6 +1,6 @@
 """Remembers deletions and invalidations, so that a delayed older write cannot resurrect an entry.
 
-A tombstone stands for a single key, a fence for all entries with a tag or prefix.
+A tombstone stands for a single key, a range tombstone for all entries with a tag or prefix.
 """
 
 from __future__ import annotations
@@ -143,15 +143,15 @@ class Tombstones:
             self._retained_bytes += 0 if known else RETAINED_BYTES + text_bytes(key)
 
 
-FENCE_MS = 600_000
+RANGE_TOMBSTONE_MS = 600_000
 """Time for which an invalidation is remembered; longer than any entry can be in flight."""
-MAX_FENCE_BYTES = 32 << 20
-"""Maximum size of all fences; beyond it, the oldest of the largest account are dropped."""
-FENCE_BYTES = 600
-"""Approximate size of a fence without its pattern."""
+MAX_RANGE_TOMBSTONE_BYTES = 32 << 20
+"""Maximum size of all range tombstones; beyond it, the oldest of the largest account are dropped."""
+RANGE_TOMBSTONE_BYTES = 600
+"""Approximate size of a range tombstone without its pattern."""
 
 
-class FenceKind(IntEnum):
+class RangeKind(IntEnum):
     """A type of pattern (`plain_kind`) and a scope (`spares`). Files contain these numbers."""
 
     TAG = 1
@@ -177,64 +177,64 @@ class FenceKind(IntEnum):
     DURABLE_PREFIX = 14
 
 
-DATABASE_0_KINDS = (FenceKind.DATABASE_0, FenceKind.SHARED_DATABASE_0)
+DATABASE_0_KINDS = (RangeKind.DATABASE_0, RangeKind.SHARED_DATABASE_0)
 FLUSHED_KINDS = {
-    FenceKind.TAG: FenceKind.FLUSHED_TAG,
-    FenceKind.PREFIX: FenceKind.FLUSHED_PREFIX,
-    FenceKind.SHARED_TAG: FenceKind.FLUSHED_SHARED_TAG,
-    FenceKind.SHARED_PREFIX: FenceKind.FLUSHED_SHARED_PREFIX,
+    RangeKind.TAG: RangeKind.FLUSHED_TAG,
+    RangeKind.PREFIX: RangeKind.FLUSHED_PREFIX,
+    RangeKind.SHARED_TAG: RangeKind.FLUSHED_SHARED_TAG,
+    RangeKind.SHARED_PREFIX: RangeKind.FLUSHED_SHARED_PREFIX,
 }
-"""The kinds of invalidation that may be gradual, each with the kind of the fence that ends it."""
+"""The kinds of invalidation that may be gradual, each with the kind of the range tombstone that ends it."""
 _TAG_KINDS = (
-    FenceKind.TAG,
-    FenceKind.SHARED_TAG,
-    FenceKind.VOLATILE_TAG,
-    FenceKind.FLUSHED_TAG,
-    FenceKind.FLUSHED_SHARED_TAG,
-    FenceKind.DURABLE_TAG,
+    RangeKind.TAG,
+    RangeKind.SHARED_TAG,
+    RangeKind.VOLATILE_TAG,
+    RangeKind.FLUSHED_TAG,
+    RangeKind.FLUSHED_SHARED_TAG,
+    RangeKind.DURABLE_TAG,
 )
 
 
-def plain_kind(kind: FenceKind) -> FenceKind:
-    """Returns TAG or PREFIX, whichever the pattern of such a fence is."""
-    return FenceKind.TAG if kind in _TAG_KINDS else FenceKind.PREFIX
+def plain_kind(kind: RangeKind) -> RangeKind:
+    """Returns TAG or PREFIX, whichever the pattern of such a range tombstone is."""
+    return RangeKind.TAG if kind in _TAG_KINDS else RangeKind.PREFIX
 
 
-def spares(kind: FenceKind, key: str, namespaces: Namespaces) -> bool:
-    """Whether such a fence leaves the key alone, even if its pattern matches."""
-    if kind is FenceKind.TAG or kind is FenceKind.PREFIX:
+def spares(kind: RangeKind, key: str, namespaces: Namespaces) -> bool:
+    """Whether such a range tombstone leaves the key alone, even if its pattern matches."""
+    if kind is RangeKind.TAG or kind is RangeKind.PREFIX:
         return False
-    if kind is FenceKind.DATABASE_0:
+    if kind is RangeKind.DATABASE_0:
         return not is_in_database_0(key)
     policy = namespaces.of(key)
-    if kind is FenceKind.SHARED_TAG or kind is FenceKind.SHARED_PREFIX:
+    if kind is RangeKind.SHARED_TAG or kind is RangeKind.SHARED_PREFIX:
         return policy.regions is RegionMode.LOCAL
-    if kind is FenceKind.SHARED_DATABASE_0:
+    if kind is RangeKind.SHARED_DATABASE_0:
         return policy.regions is RegionMode.LOCAL or not is_in_database_0(key)
-    if kind is FenceKind.FLUSHED_SHARED_TAG or kind is FenceKind.FLUSHED_SHARED_PREFIX:
+    if kind is RangeKind.FLUSHED_SHARED_TAG or kind is RangeKind.FLUSHED_SHARED_PREFIX:
         return policy.regions is RegionMode.LOCAL
-    if kind is FenceKind.VOLATILE_TAG or kind is FenceKind.FLUSHED_TAG or kind is FenceKind.FLUSHED_PREFIX:
+    if kind is RangeKind.VOLATILE_TAG or kind is RangeKind.FLUSHED_TAG or kind is RangeKind.FLUSHED_PREFIX:
         return policy.guarantee is not Guarantee.VOLATILE
-    if kind is FenceKind.DURABLE_TAG or kind is FenceKind.DURABLE_PREFIX:
+    if kind is RangeKind.DURABLE_TAG or kind is RangeKind.DURABLE_PREFIX:
         return policy.guarantee is Guarantee.VOLATILE
-    if kind is FenceKind.UNCOPIED:
+    if kind is RangeKind.UNCOPIED:
         return policy.regions is not RegionMode.INVALIDATE
     assert_never(kind)
 
 
-class Fence(NamedTuple):
+class RangeTombstone(NamedTuple):
     """Invalidates all entries that the pattern covers and whose `source_version_of` is not higher."""
 
-    kind: FenceKind
+    kind: RangeKind
     pattern: str
     """A tag, or a prefix of keys; the empty prefix covers all keys."""
     version: int
 
 
 class Ramp(NamedTuple):
-    """A gradual flush in progress: a fence that takes effect for each key at another moment."""
+    """A gradual flush in progress: a range tombstone that takes effect for each key at another moment."""
 
-    fence: Fence
+    tombstone: RangeTombstone
     began: int
     """A reading of `Clock.now_ms`."""
     over_ms: int
@@ -246,14 +246,14 @@ def _moment(ramp: Ramp, key: str) -> int:
 
 
 class Applied(NamedTuple):
-    """A node's confirmation that it has removed the entries of some fences from its memory."""
+    """A node's confirmation that it has removed the entries of some range tombstones from its memory."""
 
     removed: int
     """Number of removed entries whose primary is this node."""
     disk_error: str = ""
     """Set if its disk fails, and may still have covered entries with `journal = "write"`."""
     is_unsaved: bool = False
-    """Whether a disk error kept the fences out of its journal, even if they cover no entry there."""
+    """Whether a disk error kept them out of its journal, even if they cover no entry there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,27 +263,27 @@ class InvalidationResult:
     removed: int
     """Removed entries, each counted only by its primary."""
     unreachable: tuple[str, ...]
-    """Nodes that may still hold some entries; they get the fence as soon as they respond."""
+    """Nodes that may still hold some entries; they get the range tombstone as soon as they respond."""
 
 
-def covered_policies(fence: Fence, namespaces: Namespaces) -> list[NamespacePolicy]:
-    """Returns the policies of all keys that the fence may cover."""
-    prefix = "" if fence.kind in _TAG_KINDS else fence.pattern
+def covered_policies(tombstone: RangeTombstone, namespaces: Namespaces) -> list[NamespacePolicy]:
+    """Returns the policies of all keys that the range tombstone may cover."""
+    prefix = "" if tombstone.kind in _TAG_KINDS else tombstone.pattern
     named = [f"{name}:" for name in namespaces.by_name if name.startswith(prefix)]
-    return [namespaces.of(key) for key in (prefix, *named) if not spares(fence.kind, key, namespaces)]
+    return [namespaces.of(key) for key in (prefix, *named) if not spares(tombstone.kind, key, namespaces)]
 
 
-def fence_bytes(fence: Fence) -> int:
-    """Returns the memory that a fence is charged in a table or backlog."""
-    return FENCE_BYTES + text_bytes(fence.pattern)
+def range_tombstone_bytes(tombstone: RangeTombstone) -> int:
+    """Returns the memory that a range tombstone is charged in a table or backlog."""
+    return RANGE_TOMBSTONE_BYTES + text_bytes(tombstone.pattern)
 
 
-def _group_of(kind: FenceKind, pattern: str) -> tuple[int, FenceKind]:
+def _group_of(kind: RangeKind, pattern: str) -> tuple[int, RangeKind]:
     """Returns the length of a prefix, or -1 for a tag, with the kind."""
     return -1 if kind in _TAG_KINDS else len(pattern), kind
 
 
-class Fences:
+class RangeTombstones:
     """The tag and prefix invalidations of the last ten minutes, with the highest version for each pattern."""
 
     def __init__(
@@ -291,45 +291,46 @@ class Fences:
     ) -> None:
         self._namespaces = namespaces or Namespaces()
         self.added = 0
-        """Number of fences that have ever been recorded."""
+        """Number of range tombstones that have ever been recorded."""
         self.forgotten = 0
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
-        self._forgotten: dict[tuple[FenceKind, str], int] = {}
-        """Highest version of the dropped fences, by kind and by their application's key prefix."""
+        self._forgotten: dict[tuple[RangeKind, str], int] = {}
+        """Highest version of the dropped range tombstones, by kind and by their application's key prefix."""
         self._budgets = budgets or Budgets()
         self.keeps_all = False
-        """Whether fences must not be dropped, because a restore in progress may bring invalidated entries."""
+        """Whether none may be dropped, because a restore in progress may bring invalidated entries."""
         self.ramps: list[Ramp] = []
         self.ramped_until = 0
         """The moments up to this time have passed. `Flusher` sets it, and the ramps."""
         self._clock = clock
-        self._table: BudgetedTable[tuple[FenceKind, str], tuple[int, int]] = BudgetedTable(
-            self._budgets, "fences", MAX_FENCE_BYTES
+        self._table: BudgetedTable[tuple[RangeKind, str], tuple[int, int]] = BudgetedTable(
+            self._budgets, "fences", MAX_RANGE_TOMBSTONE_BYTES
         )
         self._found = self._table.rows
-        """Version and time of each fence, by kind and pattern; the oldest first."""
-        self._groups: dict[tuple[int, FenceKind], dict[str, int]] = {}
+        """Version and time of each range tombstone, by kind and pattern; the oldest first."""
+        self._groups: dict[tuple[int, RangeKind], dict[str, int]] = {}
         """The versions by `_group_of` and pattern, the shortest prefixes first.
 
-        So the lookups for a key depend on its length and its tags, however many fences there are.
+        So the lookups for a key depend on its length and its tags, however many range tombstones there are.
         """
 
-    def add(self, fence: Fence) -> bool:
+    def add(self, tombstone: RangeTombstone) -> bool:
         """Records an invalidation; returns False if it, or a later one of its tag or prefix, is known."""
         self._expire()
-        name = (fence.kind, fence.pattern)
+        name = (tombstone.kind, tombstone.pattern)
         known = self._found.get(name)
-        if known is not None and known[0] >= fence.version:
+        if known is not None and known[0] >= tombstone.version:
             return False
         if known is not None:
             self._remove(name)
-        self._table.put(name, (fence.version, self._clock.now_ms()), fence.pattern, fence_bytes(fence))
+        size = range_tombstone_bytes(tombstone)
+        self._table.put(name, (tombstone.version, self._clock.now_ms()), tombstone.pattern, size)
         self.added += 1
-        group = _group_of(fence.kind, fence.pattern)
+        group = _group_of(tombstone.kind, tombstone.pattern)
         if group not in self._groups:
             self._groups[group] = {}
             self._groups = dict(sorted(self._groups.items()))
-        self._groups[group][fence.pattern] = fence.version
+        self._groups[group][tombstone.pattern] = tombstone.version
         self._expire()
         return True
 
@@ -337,9 +338,9 @@ class Fences:
         """Returns the version up to which an entry with that key and these tags is invalid, or 0."""
         highest = 0
         for ramp in self.ramps:
-            if self._matches(ramp.fence, key, tags) and _moment(ramp, key) <= self.ramped_until:
+            if self._matches(ramp.tombstone, key, tags) and _moment(ramp, key) <= self.ramped_until:
                 # The entries that last until the end have this source version; see `SourceVersions`.
-                highest = max(highest, ramp.fence.version - 1)
+                highest = max(highest, ramp.tombstone.version - 1)
         if not self._found:
             return highest
         self._expire()
@@ -366,7 +367,7 @@ class Fences:
         source = source_version_of(packed)
         earliest: int | None = None
         for ramp in self.ramps:
-            if source < ramp.fence.version and self._matches(ramp.fence, key, tags_of(packed)):
+            if source < ramp.tombstone.version and self._matches(ramp.tombstone, key, tags_of(packed)):
                 moment = _moment(ramp, key)
                 earliest = moment if earliest is None else min(earliest, moment)
         return earliest
@@ -375,40 +376,41 @@ class Fences:
         """Returns the lowest version of the flushes in progress that will remove such an entry, or 0."""
         lowest = 0
         for ramp in self.ramps:
-            if source <= ramp.fence.version and self._matches(ramp.fence, key, tags):
-                lowest = min(lowest or ramp.fence.version, ramp.fence.version)
+            if source <= ramp.tombstone.version and self._matches(ramp.tombstone, key, tags):
+                lowest = min(lowest or ramp.tombstone.version, ramp.tombstone.version)
         return lowest
 
-    def _matches(self, fence: Fence, key: str, tags: Sequence[str]) -> bool:
-        is_match = fence.pattern in tags if fence.kind in _TAG_KINDS else key.startswith(fence.pattern)
-        return is_match and not spares(fence.kind, key, self._namespaces)
+    def _matches(self, tombstone: RangeTombstone, key: str, tags: Sequence[str]) -> bool:
+        kind, pattern = tombstone.kind, tombstone.pattern
+        is_match = pattern in tags if kind in _TAG_KINDS else key.startswith(pattern)
+        return is_match and not spares(kind, key, self._namespaces)
 
     def forgotten_for(self, key: str, tags: Sequence[str]) -> int:
-        """Returns the highest version of a dropped fence that may have covered this key or its tags, or 0.
+        """Returns the highest version of the dropped range tombstones that may cover the key or tags, or 0.
 
-        This is tracked per application, so one application's dropped fences do not affect another's entries.
+        This is tracked per application, so that one application's losses do not affect another's entries.
         """
         highest = 0
         for (kind, prefix), version in self._forgotten.items():
             if spares(kind, key, self._namespaces):
                 continue
-            names = tags if plain_kind(kind) is FenceKind.TAG and prefix else (key,)
+            names = tags if plain_kind(kind) is RangeKind.TAG and prefix else (key,)
             if version > highest and any(name.startswith(prefix) for name in names):
                 highest = version
         return highest
 
-    def latest(self, count: int) -> list[Fence]:
-        """Returns the fences that were added last, the oldest first."""
+    def latest(self, count: int) -> list[RangeTombstone]:
+        """Returns the range tombstones that were added last, the oldest first."""
         self._expire()
         rows = islice(self._found.items(), max(0, len(self._found) - count), None)
-        return [Fence(kind, pattern, version) for (kind, pattern), (version, _) in rows]
+        return [RangeTombstone(kind, pattern, version) for (kind, pattern), (version, _) in rows]
 
     @property
     def size(self) -> int:
-        """The sum of `fence_bytes` over the table."""
+        """The sum of `range_tombstone_bytes` over the table."""
         return self._table.size
 
-    def __iter__(self) -> Iterator[Fence]:
+    def __iter__(self) -> Iterator[RangeTombstone]:
         return iter(self.latest(len(self._found)))
 
     def __len__(self) -> int:
@@ -418,7 +420,7 @@ class Fences:
         now = self._clock.now_ms()
         while self._found and not self.keeps_all:
             name = next(iter(self._found))
-            if now - self._found[name][1] < FENCE_MS:
+            if now - self._found[name][1] < RANGE_TOMBSTONE_MS:
                 if not self._table.is_overdrawn():
                     return
                 name = self._table.victim()
@@ -428,7 +430,7 @@ class Fences:
             self.forgotten = max(self.forgotten, version)
             self._remove(name)
 
-    def _remove(self, name: tuple[FenceKind, str]) -> None:
+    def _remove(self, name: tuple[RangeKind, str]) -> None:
         self._table.remove(name)
         kind, pattern = name
         group = _group_of(kind, pattern)

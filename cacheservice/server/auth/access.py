@@ -230,7 +230,7 @@ class Access:
             if path != EXCHANGE:
                 self.check_call(call, path)
         except (Unauthenticated, PermissionDenied) as error:
-            if path in INVALIDATIONS:  # These errors would tell the client that there is no fence.
+            if path in INVALIDATIONS:  # These errors would tell the client that there is no range tombstone.
                 raise Unavailable(f"the invalidation was interrupted: {error.message}") from None
             raise
 

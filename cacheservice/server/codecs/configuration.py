@@ -20,7 +20,7 @@ from cacheservice.node.cluster.configuration import (
     Vote,
 )
 from cacheservice.node.shard.namespaces import Guarantee
-from cacheservice.node.shard.tombstones import FLUSHED_KINDS, FenceKind
+from cacheservice.node.shard.tombstones import FLUSHED_KINDS, RangeKind
 from cacheservice.ring import RingMember
 from cacheservice.v1 import configuration_pb2 as pb
 from cacheservice.v1 import peer_pb2
@@ -182,7 +182,7 @@ def _flushes(messages: Sequence[pb.GradualFlush]) -> tuple[Flush, ...]:
     if not all(each.kind in FLUSHED_KINDS and each.over_ms for each in messages):
         raise InvalidArgument.of("flushes", "of kind 1 to 4, and with a duration", "another")
     return tuple(
-        Flush(FenceKind(each.kind), each.pattern, each.over_ms, each.version, each.elapsed_ms, each.request)
+        Flush(RangeKind(each.kind), each.pattern, each.over_ms, each.version, each.elapsed_ms, each.request)
         for each in messages
     )
 

@@ -1,4 +1,4 @@
-"""Encodes and decodes operations, results and fences that nodes send to each other."""
+"""Encodes and decodes operations, results and range tombstones that nodes send to each other."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from cacheservice.node.operations import (
     Write,
     WriteCollection,
 )
-from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS
 from cacheservice.resp.transaction import build
@@ -50,20 +50,20 @@ from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire.status import from_status
 
 _OUTCOMES: Final = {outcome.value: outcome for outcome in GetOutcome}
-_FENCE_FIELDS: Final[dict[FenceKind, tuple[str, ...]]] = {
-    FenceKind.TAG: ("tag",),
-    FenceKind.PREFIX: ("prefix",),
-    FenceKind.SHARED_TAG: ("tag", "spares_local"),
-    FenceKind.SHARED_PREFIX: ("prefix", "spares_local"),
-    FenceKind.UNCOPIED: ("prefix", "spares_local", "spares_copied"),
-    FenceKind.VOLATILE_TAG: ("tag", "only_volatile"),
-    FenceKind.DATABASE_0: ("tag",),
-    FenceKind.SHARED_DATABASE_0: ("tag", "spares_local"),
-    FenceKind.DURABLE_TAG: ("tag", "spares_volatile"),
-    FenceKind.DURABLE_PREFIX: ("prefix", "spares_volatile"),
+_RANGE_FIELDS: Final[dict[RangeKind, tuple[str, ...]]] = {
+    RangeKind.TAG: ("tag",),
+    RangeKind.PREFIX: ("prefix",),
+    RangeKind.SHARED_TAG: ("tag", "spares_local"),
+    RangeKind.SHARED_PREFIX: ("prefix", "spares_local"),
+    RangeKind.UNCOPIED: ("prefix", "spares_local", "spares_copied"),
+    RangeKind.VOLATILE_TAG: ("tag", "only_volatile"),
+    RangeKind.DATABASE_0: ("tag",),
+    RangeKind.SHARED_DATABASE_0: ("tag", "spares_local"),
+    RangeKind.DURABLE_TAG: ("tag", "spares_volatile"),
+    RangeKind.DURABLE_PREFIX: ("prefix", "spares_volatile"),
 }
 """The field of the pattern, and the flags by field number. A new kind needs a new field, to be refused."""
-_FENCE_KINDS: Final = {(fields, kind in DATABASE_0_KINDS): kind for kind, fields in _FENCE_FIELDS.items()}
+_RANGE_KINDS: Final = {(fields, kind in DATABASE_0_KINDS): kind for kind, fields in _RANGE_FIELDS.items()}
 
 
 def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
@@ -214,20 +214,20 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
     )
 
 
-def fence_to_proto(fence: Fence) -> peer_pb2.Fence:
-    field, *flags = _FENCE_FIELDS[fence.kind]
-    values: dict[str, Any] = {field: fence.pattern, **dict.fromkeys(flags, True)}
-    return peer_pb2.Fence(version=fence.version, **values)
+def range_tombstone_to_proto(tombstone: RangeTombstone) -> peer_pb2.RangeTombstone:
+    field, *flags = _RANGE_FIELDS[tombstone.kind]
+    values: dict[str, Any] = {field: tombstone.pattern, **dict.fromkeys(flags, True)}
+    return peer_pb2.RangeTombstone(version=tombstone.version, **values)
 
 
-def fence_from_proto(fence: peer_pb2.Fence) -> Fence:
+def range_tombstone_from_proto(tombstone: peer_pb2.RangeTombstone) -> RangeTombstone:
     """Raises InvalidArgument for a kind of a later version. Any guess would remove the wrong entries."""
-    fields = tuple(field.name for field, _ in fence.ListFields() if field.name != "version")
-    is_database_0 = "tag" in fields and fence.tag == DATABASE_0_TAG
-    kind = _FENCE_KINDS.get((fields, is_database_0))
-    if kind is None or len(UnknownFieldSet(fence)):
-        raise InvalidArgument.of("fences", "of a kind that this node's version knows", "another")
-    return Fence(kind, fence.tag or fence.prefix, fence.version)
+    fields = tuple(field.name for field, _ in tombstone.ListFields() if field.name != "version")
+    is_database_0 = "tag" in fields and tombstone.tag == DATABASE_0_TAG
+    kind = _RANGE_KINDS.get((fields, is_database_0))
+    if kind is None or len(UnknownFieldSet(tombstone)):
+        raise InvalidArgument.of("range_tombstones", "of a kind that this node's version knows", "another")
+    return RangeTombstone(kind, tombstone.tag or tombstone.prefix, tombstone.version)
 
 
 def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, bounds: Bounds) -> Operation:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.shard.events import ChangeEvent, Lost, Notification
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.server.codecs.decode import key_
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -39,9 +39,9 @@ def to_proto(notification: Notification, sequence: int) -> pb.WatchResponse:
             match kind:
                 case None:
                     message.invalidation.key = name
-                case FenceKind.TAG:
+                case RangeKind.TAG:
                     message.invalidation.tag = name
-                case FenceKind.PREFIX:
+                case RangeKind.PREFIX:
                     message.invalidation.prefix = name
     return message
 
@@ -55,9 +55,9 @@ def event_of(message: pb.WatchResponse) -> ChangeEvent | Lost | None:
             invalidation = message.invalidation
             match invalidation.WhichOneof("target"):
                 case "tag":
-                    return ChangeEvent(FenceKind.TAG, invalidation.tag, invalidation.version)
+                    return ChangeEvent(RangeKind.TAG, invalidation.tag, invalidation.version)
                 case "prefix":
-                    return ChangeEvent(FenceKind.PREFIX, invalidation.prefix, invalidation.version)
+                    return ChangeEvent(RangeKind.PREFIX, invalidation.prefix, invalidation.version)
                 case _:
                     return ChangeEvent(None, invalidation.key, invalidation.version)
         case _:

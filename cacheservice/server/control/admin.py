@@ -12,7 +12,7 @@ from cacheservice.node.cluster.agreement import HEARTBEAT_MS
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import NamespaceSize
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.admission import Admission
@@ -138,7 +138,7 @@ class AdminServicer:
             raise ClusterIdMismatch.of(self._settings.cluster_id, request.cluster_id)
         caller = self._gateway.authenticate(context.peer_names, context.headers.get("authorization", ""), "")
         over_ms, timeout_ms = decode.over_ms(request.over_seconds), time_left_ms(context)
-        done = await resolve(self._gateway.invalidate(caller, FenceKind.PREFIX, [""], timeout_ms, over_ms))
+        done = await resolve(self._gateway.invalidate(caller, RangeKind.PREFIX, [""], timeout_ms, over_ms))
         return pb.FlushResponse(
             removed=done.removed, unreachable=done.unreachable, ring_epoch=self._node.ring_epoch()
         )

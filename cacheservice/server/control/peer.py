@@ -130,9 +130,9 @@ class PeerServicer:
         return _Response()
 
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        decode.batch_size("fences", request.invalidate.fences)
-        fences = list(map(peer_codec.fence_from_proto, request.invalidate.fences))
-        applied = await self._node.invalidations.apply(fences)
+        decode.batch_size("range_tombstones", request.invalidate.range_tombstones)
+        tombstones = list(map(peer_codec.range_tombstone_from_proto, request.invalidate.range_tombstones))
+        applied = await self._node.invalidations.apply(tombstones)
         return _Response(invalidate=peer_pb2.InvalidateResponse(**applied._asdict()))
 
     async def _regions(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:

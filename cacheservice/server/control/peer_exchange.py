@@ -35,7 +35,11 @@ from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.exchange import ResponseHeads, pending_response
-from cacheservice.server.codecs.peer import fence_from_proto, identify_forwarded, operation_from_proto
+from cacheservice.server.codecs.peer import (
+    identify_forwarded,
+    operation_from_proto,
+    range_tombstone_from_proto,
+)
 from cacheservice.server.codecs.replication import ReplicaDecompressor
 from cacheservice.server.config import PEER_SLACK, Settings
 from cacheservice.server.gateway import Gateway
@@ -241,10 +245,10 @@ class PeerExchange:
 
     def reading(self, request: _Request, _header: _Header, _stream: IncomingStream) -> MaybePending:
         asked = request.reading
-        if asked.fences:
-            decode.batch_size("fences", asked.fences)
+        if asked.range_tombstones:
+            decode.batch_size("range_tombstones", asked.range_tombstones)
         version = self._node.invalidations.next_version(
-            asked.above, asked.fence_within_ms, list(map(fence_from_proto, asked.fences))
+            asked.above, asked.within_ms, list(map(range_tombstone_from_proto, asked.range_tombstones))
         )
         return self._serialize(request, _Response(reading=peer_pb2.ReadingResponse(version=version)))
 

@@ -18,7 +18,7 @@ from cacheservice.node.pubsub.transport import Interest
 from cacheservice.node.region_messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.node.shard.tombstones import Applied, Fence
+from cacheservice.node.shard.tombstones import Applied, RangeTombstone
 from cacheservice.server.codecs import columns as column_codec
 from cacheservice.server.codecs import configuration, replication
 from cacheservice.server.codecs import peer as peer_codec
@@ -242,17 +242,23 @@ class GrpcTransport:
         node_id: str,
         *,
         above: int = 0,
-        fence_within_ms: int = 0,
-        fences: Sequence[Fence] = (),
+        within_ms: int = 0,
+        range_tombstones: Sequence[RangeTombstone] = (),
         timeout_ms: int,
     ) -> int:
         reading = peer_pb2.ReadingRequest(
-            above=above, fence_within_ms=fence_within_ms, fences=map(peer_codec.fence_to_proto, fences)
+            above=above,
+            within_ms=within_ms,
+            range_tombstones=map(peer_codec.range_tombstone_to_proto, range_tombstones),
         )
         return (await self._ask(node_id, "reading", reading, timeout_ms)).reading.version
 
-    async def invalidate(self, node_id: str, fences: Sequence[Fence], *, timeout_ms: int) -> Applied:
-        invalidate = peer_pb2.InvalidateRequest(fences=map(peer_codec.fence_to_proto, fences))
+    async def invalidate(
+        self, node_id: str, range_tombstones: Sequence[RangeTombstone], *, timeout_ms: int
+    ) -> Applied:
+        invalidate = peer_pb2.InvalidateRequest(
+            range_tombstones=map(peer_codec.range_tombstone_to_proto, range_tombstones)
+        )
         applied = (await self._ask(node_id, "invalidate", invalidate, timeout_ms)).invalidate
         return Applied(applied.removed, applied.disk_error, applied.is_unsaved)
 

@@ -15,7 +15,7 @@ MAX_BYTES: Final = 16 * 1024 * 1024
 _TRANSACTION_BYTES: Final = 1024
 _KEY_BYTES: Final = 128
 _TAG_BYTES: Final = 1024
-"""More than a tag's memory here, because every node keeps a fence for it."""
+"""More than a tag's memory here, because every node keeps a range tombstone for it."""
 _XIDS: Final = 2**32
 
 

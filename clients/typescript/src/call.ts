@@ -78,8 +78,8 @@ export class Call {
   inFlightUntil = 0;
   /** When all attempts whose connection broke have expired. */
   lostUntil = 0;
-  /** Whether an attempt to invalidate may have left a fence on only some nodes. */
-  mayHaveFence = false;
+  /** Whether an attempt to invalidate may have left a range tombstone on only some nodes. */
+  mayBePartial = false;
   awaitsRepeat = false;
   /** Whether attempts only check the right to invalidate. A client without it could not complete a repeat. */
   isDryRun = false;

@@ -236,7 +236,7 @@ export class Connection {
       const deadlines = clocks.map(([id, clock]) => `${id}=${clock.deadline(expiresAt)}`);
       metadata.set("cacheservice-deadline", deadlines.join() || "unknown");
     }
-    const mayFence = call.effect === Effect.Invalidation && clocks.length > 0;
+    const mayInvalidate = call.effect === Effect.Invalidation && clocks.length > 0;
     const options = { deadline: Date.now() + Math.ceil(expiresAt - now) };
     const attempt: { rpc?: grpc.ClientUnaryCall | void } = {};
     this.#unaryCalls.add(attempt);
@@ -246,7 +246,7 @@ export class Connection {
       const error = fromCall(this.address, status);
       const outcome = error.metadata.invalidation;
       const mayHaveBegun = isTransient(error) || error.reason === "INTERNAL";
-      if (mayFence && mayHaveBegun && outcome !== "refused") call.mayHaveFence = outcome !== "applied";
+      if (mayInvalidate && mayHaveBegun && outcome !== "refused") call.mayBePartial = outcome !== "applied";
       const maybeExecuted = INCONCLUSIVE.has(error.reason);
       // An old reading shortens every deadline, so it may be the cause of a timeout.
       if (maybeExecuted || this.#unaryClocks.size >= MAX_CLOCKS) this.#unaryClocks.clear();
@@ -262,7 +262,7 @@ export class Connection {
 
   #succeed(call: Call, result: unknown): void {
     call.inFlightUntil = 0;
-    call.mayHaveFence = false;
+    call.mayBePartial = false;
     this.listener.onResult(call, result);
   }
 

@@ -19,7 +19,7 @@ export class Repeat extends Call {
 }
 
 /**
- * Repeats invalidations of unknown outcome, so that the fence of a failed coordinator has nothing left to remove.
+ * Repeats invalidations of unknown outcome, so that a failed coordinator has nothing left to remove.
  * New invalidations wait like writes, so there are at most as many as were in flight at once.
  */
 export class Repeats {
@@ -38,7 +38,7 @@ export class Repeats {
 
   /** Takes an invalidation whose caller has moved on. */
   add(call: Call): void {
-    call.awaitsRepeat = (call.mayHaveFence || call.inFlightUntil > 0) && this.cluster.mayProtect(call.key);
+    call.awaitsRepeat = (call.mayBePartial || call.inFlightUntil > 0) && this.cluster.mayProtect(call.key);
     if (call.awaitsRepeat) this.#failed.add(call);
   }
 
@@ -49,7 +49,7 @@ export class Repeats {
       const name = (call.request.kind === "unary" && call.request.name) || "";
       if (call.inFlightUntil || now < call.lostUntil || this.#running.has(name)) continue;
       this.#failed.delete(call);
-      if (!call.mayHaveFence) call.awaitsRepeat = false;
+      if (!call.mayBePartial) call.awaitsRepeat = false;
       else if (due.has(name)) due.get(name)!.push(call);
       else due.set(name, [call]);
     }

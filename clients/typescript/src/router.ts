@@ -127,7 +127,7 @@ export class Router implements Listener {
     if (isOutage(error)) call.error = error;
     if (isOutage(error) && !isResend && !INCONCLUSIVE.has(error.reason)) call.refusal = error;
     // Until it expires, a lost attempt could choose a higher version than the retry.
-    if (call.mayHaveFence && this.cluster.mayProtect(call.key)) call.pausedUntil = call.lostUntil;
+    if (call.mayBePartial && this.cluster.mayProtect(call.key)) call.pausedUntil = call.lostUntil;
     this.#route(call, performance.now());
   }
 

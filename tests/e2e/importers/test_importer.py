@@ -116,9 +116,9 @@ def test_what_a_service_does_meanwhile_wins(node: NodeProcess, cache: SyncClient
     def meanwhile() -> None:
         cache.set("written", b"own")
         cache.delete("removed")
-        cache.invalidate_prefix("fenced:")
+        cache.invalidate_prefix("covered:")
 
-    source = Pairs(values_of("there", "deleted", "written", "removed", "fenced:1", "new"), 1_000, meanwhile)
+    source = Pairs(values_of("there", "deleted", "written", "removed", "covered:1", "new"), 1_000, meanwhile)
     tally = imported(node, source)
     assert tally == KeyTally(imported=2, kept=4)
     assert {entry.key: entry.value for entry in cache.scan(values=True)} == {

@@ -13,7 +13,7 @@ from cacheservice.node.cluster.agreement import LEASE_MS
 from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.region_rows import GAP
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.history import Violation
 from tests.simulation.regions.history import COPY, INVALIDATE, LOCAL, History
 from tests.simulation.regions.region import Region
@@ -44,7 +44,7 @@ class Kind:
     has_disks: bool = False
     loses_power: bool = False
     tombstone_seconds: int = 5
-    """How long tombstones and fences live."""
+    """How long tombstones and range tombstones live."""
 
 
 class Story:
@@ -103,9 +103,9 @@ class Story:
             for key in keys:
                 await workload.set(there, key)
                 await self._pause(0.03)
-            await workload.invalidate(here, FenceKind.PREFIX, group)
+            await workload.invalidate(here, RangeKind.PREFIX, group)
             await self._until_silent(0.5)
-            await workload.invalidate(here, FenceKind.PREFIX, group)
+            await workload.invalidate(here, RangeKind.PREFIX, group)
             await workload.delete(here, keys[0])
             await self._require_arrival(keys[:2], here)
             await workload.set(here, keys[1])
@@ -116,7 +116,7 @@ class Story:
         await self._under_load(self._cut(self._pause(4)), self._cut(self._pause(12)))
 
     async def long_cut(self) -> None:
-        """A cut that outlasts the tombstones and fences of its first seconds."""
+        """A cut that outlasts the tombstones and range tombstones of its first seconds."""
 
         async def outlast() -> None:
             await self._under_load(asyncio.sleep(6))

@@ -13,7 +13,7 @@ from typing import TypeVar
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import TO_LOAD, Delete, Get, GetResult, Operation, Set, Touch
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import Packed, value_of
 from cacheservice.v1 import collections_pb2 as pb
@@ -68,10 +68,10 @@ class Workload:
         await asyncio.sleep(random.uniform(0, max_delay))
         chance = random.random()
         if chance < self._invalidates / 2:
-            await self.invalidate(region, FenceKind.TAG, random.choice(TAGS))
+            await self.invalidate(region, RangeKind.TAG, random.choice(TAGS))
         elif chance < self._invalidates:
             length = key.rindex(":") if random.random() < 0.8 else random.choice((0, 2))
-            await self.invalidate(region, FenceKind.PREFIX, key[:length])
+            await self.invalidate(region, RangeKind.PREFIX, key[:length])
         elif chance < 0.3:
             await self.delete(region, key)
         elif chance < 0.5 and not key.endswith("hash"):
@@ -133,11 +133,11 @@ class Workload:
 
     async def invalidate_all(self, region: str) -> None:
         for tag in TAGS:
-            await self.invalidate(region, FenceKind.TAG, tag)
-        await self.invalidate(region, FenceKind.PREFIX, "")
+            await self.invalidate(region, RangeKind.TAG, tag)
+        await self.invalidate(region, RangeKind.PREFIX, "")
 
-    async def invalidate(self, region: str, kind: FenceKind, pattern: str) -> None:
-        tag, prefix = (pattern, "") if kind is FenceKind.TAG else ("", pattern)
+    async def invalidate(self, region: str, kind: RangeKind, pattern: str) -> None:
+        tag, prefix = (pattern, "") if kind is RangeKind.TAG else ("", pattern)
         write = self._begin(region, [key for key in KEYS if key.startswith(prefix)], None)
         write.tag, write.pattern = tag, pattern
         response = await self._call(

@@ -27,7 +27,7 @@ from cacheservice.node.shard import events, leases, merging, reading, tombstones
 from cacheservice.node.shard.events import ChangeEvent, Events, Lost
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import Store
 from tests.waiting import until
 
@@ -46,7 +46,7 @@ def budgets() -> Budgets:
 @pytest.fixture
 def shard(budgets: Budgets, monkeypatch: pytest.MonkeyPatch) -> Shard:
     monkeypatch.setattr(tombstones, "MAX_TOMBSTONE_BYTES", LIMIT)
-    monkeypatch.setattr(tombstones, "MAX_FENCE_BYTES", LIMIT)
+    monkeypatch.setattr(tombstones, "MAX_RANGE_TOMBSTONE_BYTES", LIMIT)
     monkeypatch.setattr(leases, "MAX_LEASE_BYTES", LIMIT)
     monkeypatch.setattr(leases, "MAX_FAILURE_BYTES", LIMIT)
     monkeypatch.setattr(events, "MAX_BACKLOG_BYTES", LIMIT)
@@ -63,8 +63,8 @@ def fail(shard: Shard, key: str) -> None:
     writing.apply(shard, Release(key, lease(shard, key), key[::-1]))
 
 
-def invalidate(shard: Shard, pattern: str, kind: FenceKind = FenceKind.PREFIX) -> None:
-    shard.fence(Fence(kind, pattern, shard.next_version()))
+def invalidate(shard: Shard, pattern: str, kind: RangeKind = RangeKind.PREFIX) -> None:
+    shard.add_range_tombstone(RangeTombstone(kind, pattern, shard.next_version()))
 
 
 def test_the_longest_prefix_decides_the_account() -> None:
@@ -112,19 +112,19 @@ def test_a_deleted_value_stays_deleted_however_much_another_application_deletes(
     assert not shard.holds("shop:1")
 
 
-@pytest.mark.parametrize("kind", [FenceKind.TAG, FenceKind.PREFIX])
-def test_fences_of_one_application_neither_displace_others_nor_void_their_loads(
-    shard: Shard, kind: FenceKind
+@pytest.mark.parametrize("kind", [RangeKind.TAG, RangeKind.PREFIX])
+def test_range_tombstones_of_one_application_neither_displace_others_nor_void_their_loads(
+    shard: Shard, kind: RangeKind
 ) -> None:
     invalidate(shard, "shop:old", kind)
     tokens = {key: lease(shard, key) for key in ("shop:1", "greedy:0:1")}
     for number in range(MANY):
         invalidate(shard, f"greedy:{number}:", kind)
-    assert shard.fences.above("shop:old", ["shop:old"])
+    assert shard.range_tombstones.above("shop:old", ["shop:old"])
     assert shard.check_lease("shop:1", tokens["shop:1"], ["shop:tag"]) is None
-    assert not shard.fences.above("greedy:0:1", ["greedy:0:"])
+    assert not shard.range_tombstones.above("greedy:0:1", ["greedy:0:"])
     assert shard.check_lease("greedy:0:1", tokens["greedy:0:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
-    if kind is FenceKind.TAG:
+    if kind is RangeKind.TAG:
         assert shard.check_lease("shop:1", tokens["shop:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
 
 

@@ -8,20 +8,20 @@ from cacheservice.node.cluster.configuration import Configuration, Flush, Progre
 from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, next_flushes
 from cacheservice.node.invalidation import flusher
 from cacheservice.node.invalidation.flusher import SLOT_MS, Schedule
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 
 HOUR_MS = 3_600_000
 
 
 def test_a_flush_that_cannot_be_refused_replaces_a_full_list() -> None:
-    full = tuple(Flush(FenceKind.PREFIX, "", HOUR_MS, 5, request=each) for each in range(MAX_FLUSHES))
+    full = tuple(Flush(RangeKind.PREFIX, "", HOUR_MS, 5, request=each) for each in range(MAX_FLUSHES))
     flushes = next_flushes(Configuration(1, 5, flushes=full), [], 9, [], flushes_all=True)
-    assert flushes == (Flush(FenceKind.PREFIX, "", HOUR_MS, 9),)
+    assert flushes == (Flush(RangeKind.PREFIX, "", HOUR_MS, 9),)
 
 
 def test_a_request_begins_whole_or_not_at_all() -> None:
-    large = [Flush(FenceKind.TAG, each * (MAX_PATTERN_BYTES // 2 + 1), 1_000, request=1) for each in "ab"]
-    small = Flush(FenceKind.TAG, "c", 1_000, request=2)
+    large = [Flush(RangeKind.TAG, each * (MAX_PATTERN_BYTES // 2 + 1), 1_000, request=1) for each in "ab"]
+    small = Flush(RangeKind.TAG, "c", 1_000, request=2)
     status = Status(1, 1, progress=Progress(flushes=(*large, small)))
     assert next_flushes(Configuration(1, 5), [status], 9, list(status.progress.flushes)) == (
         small._replace(version=9),

@@ -36,9 +36,15 @@ from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.disk.journal import MAX_PENDING_BYTES, Journal, PendingRecords
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.node.tasks import resolve
-from cacheservice.persistence.blocks import FENCES, JournalBlock, SnapshotBlock, SnapshotTime, blocks_of
+from cacheservice.persistence.blocks import (
+    RANGE_TOMBSTONES,
+    JournalBlock,
+    SnapshotBlock,
+    SnapshotTime,
+    blocks_of,
+)
 from cacheservice.persistence.recovery import restore
 from cacheservice.persistence.snapshot import capture
 from cacheservice.ring import Ring, RingMember
@@ -95,8 +101,10 @@ steps = st.lists(
         st.builds(Delete, key),
         st.builds(Touch, key, ttl_ms=st.sampled_from([0, 70])),
         st.builds(Increment, key, st.integers(1, 9)),
-        st.builds(Fence, st.just(FenceKind.TAG), st.just("red"), st.just(0)),
-        st.builds(Fence, st.just(FenceKind.PREFIX), st.sampled_from(["cart:", "seen:1", "p"]), st.just(0)),
+        st.builds(RangeTombstone, st.just(RangeKind.TAG), st.just("red"), st.just(0)),
+        st.builds(
+            RangeTombstone, st.just(RangeKind.PREFIX), st.sampled_from(["cart:", "seen:1", "p"]), st.just(0)
+        ),
         st.integers(1, 90),
         st.sampled_from(["flush", "snapshot"]),
     ),
@@ -119,8 +127,8 @@ class Disk:
         kept = {name: entry for name, entry in held.items() if not name.startswith("page:")}
         # Without a journal, an entry is as it was; but it is known that it was invalidated.
         others = {name: entry for name, entry in self.expected.items() if name.startswith("page:")}
-        for fence in notes.fences:
-            others = {name: entry for name, entry in others.items() if not covers(fence, name, entry)}
+        for tombstone in notes.range_tombstones:
+            others = {name: entry for name, entry in others.items() if not covers(tombstone, name, entry)}
         self.expected = {**kept, **others}
 
     async def write(self, node: Node, clock: ManualClock, held: Photograph) -> None:
@@ -132,7 +140,7 @@ class Disk:
 
     async def blocks(self) -> AsyncIterator[SnapshotBlock]:
         for _, block in self.journal:
-            if block.kind == FENCES:
+            if block.kind == RANGE_TOMBSTONES:
                 yield block
         for block in self.snapshot:
             yield block
@@ -142,9 +150,13 @@ class Disk:
             yield item
 
 
-def covers(fence: Fence, name: str, entry: Entry) -> bool:
-    is_hit = fence.pattern in entry.tags if fence.kind is FenceKind.TAG else name.startswith(fence.pattern)
-    return is_hit and entry.version <= fence.version
+def covers(tombstone: RangeTombstone, name: str, entry: Entry) -> bool:
+    is_hit = (
+        tombstone.pattern in entry.tags
+        if tombstone.kind is RangeKind.TAG
+        else name.startswith(tombstone.pattern)
+    )
+    return is_hit and entry.version <= tombstone.version
 
 
 def later_on(entry: Entry, ms: int) -> Entry:
@@ -159,7 +171,7 @@ def photograph(node: Node) -> Photograph:
 @example([Set("cart:1", b"long"), "flush", Set("cart:1", b"brief", ttl_ms=50), "flush"], 60, 5)
 @given(steps, st.sampled_from([0, 60, 200_000]), st.sampled_from([5, 10**9]))
 def test_another_process_has_what_was_flushed_last(
-    some: list[Operation | Fence | int | str], away_ms: int, began: int
+    some: list[Operation | RangeTombstone | int | str], away_ms: int, began: int
 ) -> None:
     async def story() -> None:
         clock = ManualClock()
@@ -175,10 +187,10 @@ def test_another_process_has_what_was_flushed_last(
                     journal.take()
                 case int():
                     clock.advance(step)
-                case Fence():
-                    fence = step._replace(version=node.shard.next_version())
+                case RangeTombstone():
+                    tombstone = step._replace(version=node.shard.next_version())
                     # Its end waits for the disk.
-                    in_flight.add(asyncio.create_task(node.invalidations.apply([fence])))
+                    in_flight.add(asyncio.create_task(node.invalidations.apply([tombstone])))
                     for _ in range(10):
                         await asyncio.sleep(0)
                 case str():
@@ -338,12 +350,12 @@ async def test_a_copy_counts_once_it_is_on_the_disk() -> None:
 )
 async def test_an_invalidation_is_on_the_disk_if_what_it_covers_has_to_be(pattern: str, waits: bool) -> None:
     node, journal = await with_journal(ManualClock())
-    invalidating = asyncio.create_task(node.invalidations.invalidate(FenceKind.PREFIX, pattern, TIMEOUT_MS))
+    invalidating = asyncio.create_task(node.invalidations.invalidate(RangeKind.PREFIX, pattern, TIMEOUT_MS))
     for _ in range(20):
         await asyncio.sleep(0)
     assert invalidating.done() is not waits
     notes = journal.take()
-    assert bool(notes.fences) is (pattern != "page:")
+    assert bool(notes.range_tombstones) is (pattern != "page:")
     journal.failure = "full"
     notes.complete("full")
     with pytest.raises(NotOnDisk, match="not on the disk of n1: full") if waits else nullcontext():

@@ -10,7 +10,7 @@ import pytest
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, NotACounter, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Increment, Set, SetResult
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.node.tasks import resolve
 from tests.unit.node.cluster import Cluster, key_owned_by
 
@@ -87,7 +87,7 @@ async def test_an_overtaken_attempt_is_refused_after_the_record_of_its_retry_is_
 
 
 async def test_an_invalidation_that_stalls_past_its_deadline_removes_nothing(cluster: Cluster) -> None:
-    stalled = cluster.nodes["n1"].invalidations.invalidate(FenceKind.PREFIX, "k", 1_000)
+    stalled = cluster.nodes["n1"].invalidations.invalidate(RangeKind.PREFIX, "k", 1_000)
     await asyncio.sleep(1.1)
     await cluster.write("n2", "k", b"later")
     with pytest.raises(DeadlineExceeded):

@@ -14,7 +14,7 @@ from cacheservice.node.operations import ABSENCE, TO_LOAD, Change, Delete, Get, 
 from cacheservice.node.shard import merging, reading, tombstones, writing
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.blocks import (
     ENTRIES,
     JOURNALED,
@@ -79,7 +79,7 @@ class Starting:
 
 def copy_is_invalid(at: Starting) -> None:
     change = at.copy(tags=("red",))
-    at.shard.fence(Fence(FenceKind.TAG, "red", at.shard.next_version()))
+    at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "red", at.shard.next_version()))
     merging.merge(at.shard, change)
 
 

@@ -14,7 +14,7 @@ from cacheservice.clock import MAX_FOLLOWED_MS, ManualClock, SystemClock
 from cacheservice.node.operations import Get, Set
 from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.quotas import Quota, Quotas
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.files import UnusableFiles
 from tests.unit.persistence.lives import KEYS, life
 
@@ -88,11 +88,11 @@ async def test_expired_entries_of_a_journal_take_no_room(tmp_path: Path) -> None
         assert node.held() == KEYS
 
 
-async def test_a_repeated_fence_is_not_confirmed_before_it_is_on_the_disk(tmp_path: Path) -> None:
+async def test_a_repeated_range_tombstone_is_not_confirmed_before_it_is_on_the_disk(tmp_path: Path) -> None:
     async with life(tmp_path) as node:
-        fence = Fence(FenceKind.PREFIX, "first", node.node.shard.next_version())
-        node.node.shard.fence(fence)
-        repeat = asyncio.create_task(node.node.invalidations.apply([fence]))
+        range_tombstone = RangeTombstone(RangeKind.PREFIX, "first", node.node.shard.next_version())
+        node.node.shard.add_range_tombstone(range_tombstone)
+        repeat = asyncio.create_task(node.node.invalidations.apply([range_tombstone]))
         await asyncio.sleep(0)
         assert not repeat.done()
         await node.flush()
@@ -109,7 +109,9 @@ async def test_a_failing_disk_matters_for_the_tags_of_restored_entries(tmp_path:
         assert shard.disk.journal is not None
         shard.disk.journal.failure = "full"
         for tag, error in ("in-snapshot", "full"), ("in-journal", "full"), ("other", ""):
-            applied = await node.node.invalidations.apply([Fence(FenceKind.TAG, tag, shard.next_version())])
+            applied = await node.node.invalidations.apply(
+                [RangeTombstone(RangeKind.TAG, tag, shard.next_version())]
+            )
             assert applied.disk_error == error
 
 
@@ -132,13 +134,13 @@ async def test_an_entry_of_a_snapshot_that_found_no_room_stays_out(tmp_path: Pat
             assert not node.held()
 
 
-async def test_a_restore_ignores_a_fence_from_the_future_only_if_asked(tmp_path: Path) -> None:
+async def test_a_restore_ignores_a_range_tombstone_from_the_future_only_if_asked(tmp_path: Path) -> None:
     clock = ManualClock()
     async with life(tmp_path, clock=clock) as node:
         await node.set("first")
         clock.jump_wall(2 * MAX_FOLLOWED_MS)
         version = node.node.shard.next_version()
-        node.node.invalidations.record(Fence(FenceKind.PREFIX, "first", version))
+        node.node.invalidations.record(RangeTombstone(RangeKind.PREFIX, "first", version))
         clock.jump_wall(-2 * MAX_FOLLOWED_MS)
     with pytest.raises(UnusableFiles, match="an invalidation"):
         async with life(tmp_path, clock=clock):

@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 
 from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.blocks import (
     KINDS,
     SnapshotBlock,
     SnapshotTime,
     deletion_from,
-    fence_from,
+    range_tombstone_from,
 )
 from cacheservice.persistence.disk_clock import Reading
 from cacheservice.persistence.format import (
@@ -113,8 +113,10 @@ def test_so_are_the_dictionaries(tmp_path: Path) -> None:
 
 def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
     """If this fails because entries are packed differently now, the format needs a new number."""
-    fences, tombstones, entries = read(Path(__file__).with_name("format_2.snapshot"))
-    assert [fence_from(row) for row in fences.rows] == [Fence(FenceKind.PREFIX, "old:", 10)]
+    range_tombstones, tombstones, entries = read(Path(__file__).with_name("format_2.snapshot"))
+    assert [range_tombstone_from(row) for row in range_tombstones.rows] == [
+        RangeTombstone(RangeKind.PREFIX, "old:", 10)
+    ]
     [removal] = map(deletion_from, tombstones.rows)
     assert (removal.key, removal.version, removal.packed) == ("user:2", 9, None)
     ada = Entry(b"Ada", 7, 1_000, 9_000, stale_ms=500, load_ms=3, tags=("users",), stale_if_error_ms=900)

@@ -19,9 +19,9 @@ from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.shard import merging, writing
 from cacheservice.node.shard.disk.intents import ChangeSet, UnsavedChanges
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence import intent_log, snapshot
-from cacheservice.persistence.blocks import FENCES, SnapshotBlock
+from cacheservice.persistence.blocks import RANGE_TOMBSTONES, SnapshotBlock
 from cacheservice.persistence.files import DataFolder, UnusableFiles
 from cacheservice.ring import Ring
 from tests.resource_limits import limited
@@ -30,7 +30,9 @@ from tests.unit.persistence.lives import KEYS, Life, life
 CHANGES: dict[str, Callable[[Shard], object]] = {
     "replaced": lambda shard: writing.set_many(shard, [("first", b"new", 0, 0)], with_changes=False),
     "deleted": lambda shard: shard.remove("first", shard.next_version()),
-    "invalidated": lambda shard: shard.fence(Fence(FenceKind.PREFIX, "fir", shard.next_version())),
+    "invalidated": lambda shard: shard.add_range_tombstone(
+        RangeTombstone(RangeKind.PREFIX, "fir", shard.next_version())
+    ),
     "repaired": lambda shard: shard.discard("first"),
     "handed off": lambda shard: shard.drop("first", shard.version("first")),
     "evicted, and absent on the primary": lambda shard: (
@@ -271,11 +273,11 @@ def test_a_save_forgets_only_earlier_changes_and_only_if_it_succeeds() -> None:
     assert list(filter(UnsavedChanges(buffer).current.may_have, KEYS)) == KEYS[-1:]
 
 
-def test_too_many_fences_cover_every_key() -> None:
+def test_too_many_range_tombstones_cover_every_key() -> None:
     changes = ChangeSet(memoryview(bytearray(128)))
-    changes.add_fence(Fence(FenceKind.TAG, "tag", 1))
+    changes.add_range_tombstone(RangeTombstone(RangeKind.TAG, "tag", 1))
     assert not changes.may_have("key")
-    changes.add_fence(Fence(FenceKind.TAG, "tag", 2))
+    changes.add_range_tombstone(RangeTombstone(RangeKind.TAG, "tag", 2))
     assert changes.may_have("key")
 
 
@@ -292,7 +294,9 @@ async def test_a_flush_of_database_0_holds_through_two_crashes(
         await node.set("@db1:a")
         await save_keys(node)
         await node.set("second")
-        node.node.shard.fence(Fence(FenceKind.DATABASE_0, "", node.node.shard.next_version()))
+        node.node.shard.add_range_tombstone(
+            RangeTombstone(RangeKind.DATABASE_0, "", node.node.shard.next_version())
+        )
         if saved_in != "log":
             await node.set("first")
         if saved_in == "snapshot":
@@ -306,26 +310,32 @@ async def test_a_flush_of_database_0_holds_through_two_crashes(
 
 
 @each_mode
-async def test_an_unknown_kind_of_fence_in_the_log_outdates_all_entries(data: Path, journal: str) -> None:
+async def test_an_unknown_kind_of_range_tombstone_in_the_log_outdates_all_entries(
+    data: Path, journal: str
+) -> None:
     async with killed(data, journal) as node:
         await save_keys(node)
-        node.node.shard.fence(Fence(FenceKind.TAG, "later", node.node.shard.next_version()))
+        node.node.shard.add_range_tombstone(
+            RangeTombstone(RangeKind.TAG, "later", node.node.shard.next_version())
+        )
     log = data / "n1" / "intents"
     log.write_bytes(re.sub(rb"(?s)\x01(?=.{12}later)", b"\x7f", log.read_bytes()))
     assert await restored(data, journal, restore_after_crash=True) == await restored(data, journal) == []
 
 
 @pytest.mark.parametrize("file", ["snapshot", "journal"])
-async def test_an_unknown_kind_of_fence_makes_a_file_unusable(
+async def test_an_unknown_kind_of_range_tombstone_makes_a_file_unusable(
     data: Path, monkeypatch: pytest.MonkeyPatch, file: str
 ) -> None:
-    block = SnapshotBlock(FENCES, 0, [("later", b"\x7f" + bytes(8))])
+    block = SnapshotBlock(RANGE_TOMBSTONES, 0, [("later", b"\x7f" + bytes(8))])
     with monkeypatch.context() as patch:
         async with killed(data, "write") as node:
             await node.set("first")
-            node.node.shard.fence(Fence(FenceKind.TAG, "later", node.node.shard.next_version()))
+            node.node.shard.add_range_tombstone(
+                RangeTombstone(RangeKind.TAG, "later", node.node.shard.next_version())
+            )
             if file == "snapshot":
-                patch.setattr(snapshot, "fence_row", lambda _: next(iter(block.rows)))
+                patch.setattr(snapshot, "range_tombstone_row", lambda _: next(iter(block.rows)))
                 await node.snapshot()
             else:
                 patch.setattr("cacheservice.persistence.journal.blocks_of", lambda _: iter([block]))

@@ -131,7 +131,7 @@ async def test_a_flush_of_database_0_is_on_the_disk(folder: Path) -> None:
     async with AsyncExitStack() as stack:
         server, client = await serving(stack, folder)
         await client.set_many(dict.fromkeys(keys, b"1"))
-        await server._node.invalidations.invalidate(tombstones.FenceKind.DATABASE_0, "", 20_000)
+        await server._node.invalidations.invalidate(tombstones.RangeKind.DATABASE_0, "", 20_000)
         assert await left_by(folder, keys) == {"@db1:a": b"1"}
 
 
@@ -140,7 +140,7 @@ async def test_an_invalidation_counts_however_many_came_after_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node that served had removed what it covers, and so could forget it."""
-    monkeypatch.setattr(tombstones, "MAX_FENCE_BYTES", 5 * tombstones.FENCE_BYTES)
+    monkeypatch.setattr(tombstones, "MAX_RANGE_TOMBSTONE_BYTES", 5 * tombstones.RANGE_TOMBSTONE_BYTES)
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, folder)
         for key in KEYS[:20]:

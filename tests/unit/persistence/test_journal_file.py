@@ -11,18 +11,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.blocks import (
     DROPPED,
     ENTRIES,
-    FENCES,
     JOURNALED,
     KINDS,
+    RANGE_TOMBSTONES,
     TOMBSTONES,
     SnapshotBlock,
     SnapshotTime,
     deletion_from,
-    fence_from,
+    range_tombstone_from,
 )
 from cacheservice.persistence.disk_clock import Reading
 from cacheservice.persistence.files import DataFolder
@@ -61,15 +61,17 @@ def written(path: Path, appended: list[list[SnapshotBlock]]) -> list[int]:
 
 
 def read(path: Path) -> list[SnapshotBlock]:
-    """The blocks in their order, but fences first."""
+    """The blocks in their order, but range tombstones first."""
     reader = JournalReader(path)
     changes = list(reader.changes())
     assert all(taken == TAKEN for taken, _ in changes)
-    return [*reader.fences(), *(block for _, block in changes)]
+    return [*reader.range_tombstones(), *(block for _, block in changes)]
 
 
-def fences_first(appended: list[list[SnapshotBlock]]) -> list[SnapshotBlock]:
-    return sorted((block for some in appended for block in some), key=lambda block: block.kind != FENCES)
+def range_tombstones_first(appended: list[list[SnapshotBlock]]) -> list[SnapshotBlock]:
+    return sorted(
+        (block for some in appended for block in some), key=lambda block: block.kind != RANGE_TOMBSTONES
+    )
 
 
 @given(st.lists(st.lists(blocks, max_size=3), max_size=5))
@@ -78,7 +80,7 @@ def test_what_was_appended_is_read(
 ) -> None:
     path = tmp_path_factory.getbasetemp() / "some.journal"
     written(path, appended)
-    assert read(path) == fences_first(appended)
+    assert read(path) == range_tombstones_first(appended)
 
 
 SMALL = [
@@ -90,7 +92,7 @@ SMALL = [
 
 def complete(size: int, sizes: list[int]) -> list[SnapshotBlock]:
     """What counts of a file of which the first `size` bytes are sound."""
-    return fences_first([some for some, end in zip(SMALL, sizes[1:], strict=True) if end <= size])
+    return range_tombstones_first([some for some, end in zip(SMALL, sizes[1:], strict=True) if end <= size])
 
 
 @pytest.mark.slow
@@ -123,7 +125,7 @@ def test_a_damaged_record_costs_no_other(tmp_path: Path) -> None:
             # Its size is wrong, so nobody knows where the next one begins.
             assert read(other) == complete(position, sizes)
         else:
-            assert read(other) == fences_first(SMALL[:damaged] + SMALL[damaged + 1 :])
+            assert read(other) == range_tombstones_first(SMALL[:damaged] + SMALL[damaged + 1 :])
 
 
 def test_it_is_known_how_much_is_damaged(tmp_path: Path) -> None:
@@ -155,7 +157,7 @@ def test_what_a_full_disk_did_not_take_is_removed_again(tmp_path: Path) -> None:
         writer.append(SMALL[1])
     writer.end()
     assert path.stat().st_size == writer.size
-    assert read(path) == fences_first(SMALL[:1])
+    assert read(path) == range_tombstones_first(SMALL[:1])
 
 
 def test_a_file_that_says_nothing_is_not_kept(tmp_path: Path) -> None:
@@ -185,8 +187,10 @@ def test_there_may_be_more_files_than_a_process_may_open(tmp_path: Path) -> None
 
 def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
     """If this fails because something is written differently now, the format needs a new number."""
-    fences, let_go, tombstones, entries = read(Path(__file__).with_name("format_2.journal"))
-    assert [fence_from(row) for row in fences.rows] == [Fence(FenceKind.PREFIX, "old:", 10)]
+    range_tombstones, let_go, tombstones, entries = read(Path(__file__).with_name("format_2.journal"))
+    assert [range_tombstone_from(row) for row in range_tombstones.rows] == [
+        RangeTombstone(RangeKind.PREFIX, "old:", 10)
+    ]
     assert (let_go.kind, [deletion_from(row).version for row in let_go.rows]) == (DROPPED, [8])
     assert (tombstones.kind, [deletion_from(row).version for row in tombstones.rows]) == (TOMBSTONES, [9])
     ada = Entry(b"Ada", 7, 1_000, 9_000, stale_ms=500, load_ms=3, tags=("users",), stale_if_error_ms=900)

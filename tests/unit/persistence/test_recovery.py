@@ -20,7 +20,7 @@ from cacheservice.node.operations import Change
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
 from cacheservice.persistence.blocks import ENTRIES as ENTRIES_KIND
 from cacheservice.persistence.blocks import (
     ENTRIES_PER_GROUP,
@@ -58,9 +58,9 @@ ENTRIES = st.builds(
     stale_if_error_ms=st.sampled_from([0, 900]),
 )
 REMOVALS = st.integers(1, 1_000)
-FENCES = st.builds(
-    Fence,
-    st.sampled_from([FenceKind.TAG, FenceKind.PREFIX]),
+RANGE_TOMBSTONES = st.builds(
+    RangeTombstone,
+    st.sampled_from([RangeKind.TAG, RangeKind.PREFIX]),
     st.sampled_from(["red", "gr", "b"]),
     st.integers(1, 1_000),
 )
@@ -94,12 +94,16 @@ async def restored(blocks: list[SnapshotBlock], taken: SnapshotTime, clock: Manu
 @given(
     st.dictionaries(KEYS, ENTRIES),
     st.dictionaries(KEYS, REMOVALS),
-    st.lists(FENCES, max_size=3),
+    st.lists(RANGE_TOMBSTONES, max_size=3),
     st.sampled_from([0, 10, 2_200, 200_000]),
     st.sampled_from([5, 10**9]),
 )
 def test_another_process_has_the_same_entries_after_the_time_in_between(
-    entries: dict[str, Entry], removals: dict[str, int], fences: list[Fence], away_ms: int, began: int
+    entries: dict[str, Entry],
+    removals: dict[str, int],
+    range_tombstones: list[RangeTombstone],
+    away_ms: int,
+    began: int,
 ) -> None:
     async def story() -> None:
         clock = ManualClock(NOW)
@@ -108,7 +112,7 @@ def test_another_process_has_the_same_entries_after_the_time_in_between(
             merging.merge(node.shard, Change.of(key, entry))
         for key, version in removals.items():
             merging.merge(node.shard, Change(key, version, None))
-        await node.invalidations.apply(fences)
+        await node.invalidations.apply(range_tombstones)
         held = [change for key in {*entries, *removals} if (change := node.shard.change(key))]
         expected = {change.key: moved(change.entry, began - NOW - away_ms) for change in held if change.entry}
         taken = SnapshotTime.of(clock)
@@ -127,7 +131,7 @@ def test_another_process_has_the_same_entries_after_the_time_in_between(
             if change.entry is None:
                 merging.merge(again.shard, Change.of(change.key, Entry(b"late", change.version, began)))
                 assert not again.shard.holds(change.key)
-        assert set(again.shard.fences) == set(node.shard.fences)
+        assert set(again.shard.range_tombstones) == set(node.shard.range_tombstones)
         assert again.shard.next_version() > max([0, *(entry.version for entry in entries.values())])
 
     asyncio.run(story())
@@ -232,16 +236,16 @@ def test_a_node_waits_for_a_majority_and_one_owner_of_each_key(before: str, back
     assert missing_nodes(last, set(back)) == list(awaited)
 
 
-async def test_a_snapshot_has_the_fence_of_a_running_sweep_although_it_is_forgotten(
+async def test_a_snapshot_has_the_range_tombstone_of_a_running_sweep_although_it_is_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = ManualClock(NOW)
     node, is_captured = node_with(clock), asyncio.Event()
     merging.merge(node.shard, Change.of("key", Entry(b"old", 1, NOW)))
     monkeypatch.setattr(node.sweeps, "remove", lambda *_: is_captured.wait())
-    applying = asyncio.create_task(node.invalidations.apply([Fence(FenceKind.PREFIX, "k", 2)]))
+    applying = asyncio.create_task(node.invalidations.apply([RangeTombstone(RangeKind.PREFIX, "k", 2)]))
     await asyncio.sleep(0)
-    clock.advance(FENCE_MS)
+    clock.advance(RANGE_TOMBSTONE_MS)
     blocks = [block async for block in capture(node.shard, clock)]
     is_captured.set()
     await applying

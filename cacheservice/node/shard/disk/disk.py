@@ -12,7 +12,7 @@ from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.shard.disk.intents import WriteIntents
 from cacheservice.node.shard.disk.journal import DurableTags, Journal
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.tombstones import Fence
+from cacheservice.node.shard.tombstones import RangeTombstone
 
 NOT_DURABLE: Final = 1
 """Takes the place of a version in a node's response if the change had to be on its disk, and is not."""
@@ -56,10 +56,10 @@ class Disk:
         if self.intents is not None:
             self.intents.changed(key)
 
-    def fenced(self, fence: Fence) -> None:
+    def invalidated(self, tombstone: RangeTombstone) -> None:
         if self.journal is not None:
-            self.journal.fenced(fence)
-        self.outdate_covered(fence)
+            self.journal.invalidated(tombstone)
+        self.outdate_covered(tombstone)
 
     def discarded(self, key: str, version: int) -> None:
         """The entry or tombstone was forgotten. A lower version may follow it."""
@@ -88,10 +88,10 @@ class Disk:
         """Whether the write-intent log covers the key."""
         return self.intents is not None and not self._namespaces.awaits_disk(key)
 
-    def outdate_covered(self, fence: Fence) -> None:
-        """Keeps a restart from restoring the entries that the fence covers, unless they await the disk."""
+    def outdate_covered(self, tombstone: RangeTombstone) -> None:
+        """Keeps a restart from restoring the covered entries, unless they await the disk."""
         if self.intents is not None:
-            self.intents.fenced(fence)
+            self.intents.invalidated(tombstone)
 
     def keep_together(self, keys: Sequence[str]) -> None:
         """Has a restart replay all pending changes of a transaction's keys, or none."""
@@ -123,9 +123,9 @@ class Disk:
         if self.journal is not None:
             self.journal.check(key)
 
-    def may_hold(self, fence: Fence) -> bool:
-        """Whether the disk may have entries with `journal = "write"` that the fence covers."""
-        return self.journal is not None and self.journal.may_hold(fence)
+    def may_hold(self, tombstone: RangeTombstone) -> bool:
+        """Whether the disk may have entries with `journal = "write"` that the range tombstone covers."""
+        return self.journal is not None and self.journal.may_hold(tombstone)
 
     # Waiting for it.
 
@@ -148,11 +148,13 @@ class Disk:
             return done
         return journal.wait_durable(done, timeout_ms, partial(_failed, journal, keys, with_errors))
 
-    def wait_for_fences(self, fences: Sequence[Fence], timeout_ms: int) -> Deferred[str] | None:
-        """Waits for recorded fences to be journaled; the result is any disk error. None if not required."""
+    def wait_for_range_tombstones(
+        self, tombstones: Sequence[RangeTombstone], timeout_ms: int
+    ) -> Deferred[str] | None:
+        """Waits for them to be journaled; the result is any disk error. Returns None if none needs that."""
         if self.journal is not None:
-            for fence in fences:
-                if (wait := self.journal.wait_for_fence(fence, timeout_ms)) is not None:
+            for tombstone in tombstones:
+                if (wait := self.journal.wait_for_range_tombstone(tombstone, timeout_ms)) is not None:
                     return wait  # It covers all that has been recorded.
         return None
 

@@ -13,24 +13,24 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 
 _EMPTY: Final = 0
 _SOME: Final = 1
 _ALL: Final = 2
 _HEADER_BYTES: Final = 8
 _HASHES: Final = 3
-_FENCE: Final = Struct("<BQI")
+_RANGE_TOMBSTONE: Final = Struct("<BQI")
 
 
 class ChangeSet:
-    """A list of fences and a Bloom filter of keys in a buffer, which is valid whenever the process dies."""
+    """Range tombstones and a Bloom filter of keys, in a buffer that is valid whenever the process dies."""
 
     def __init__(self, buffer: memoryview) -> None:
         self._buffer = buffer
         self._header = buffer[:_HEADER_BYTES].cast("I")
-        """_EMPTY, _SOME or _ALL, and the size of the fences in bytes."""
-        self._fences = buffer[_HEADER_BYTES : len(buffer) // 4]
+        """_EMPTY, _SOME or _ALL, and the size of the range tombstones in bytes."""
+        self._range_tombstones = buffer[_HEADER_BYTES : len(buffer) // 4]
         self._filter = buffer[len(buffer) // 4 :]
         self._bits = 8 * len(self._filter)
         self.is_empty: bool = self._header[0] == _EMPTY
@@ -48,16 +48,16 @@ class ChangeSet:
     def add_all(self) -> None:
         self._header[0], self.is_empty = _ALL, False
 
-    def add_fence(self, fence: Fence) -> None:
-        """Appends a fence. If there is no room for it, every key counts as changed."""
+    def add_range_tombstone(self, tombstone: RangeTombstone) -> None:
+        """Appends a range tombstone. If there is no room for it, every key counts as changed."""
         self._use()
-        pattern = fence.pattern.encode()
-        record = _FENCE.pack(fence.kind, fence.version, len(pattern)) + pattern
+        pattern = tombstone.pattern.encode()
+        record = _RANGE_TOMBSTONE.pack(tombstone.kind, tombstone.version, len(pattern)) + pattern
         start = self._header[1]
-        if start + len(record) > len(self._fences):
+        if start + len(record) > len(self._range_tombstones):
             self.add_all()
         else:
-            self._fences[start : start + len(record)] = record
+            self._range_tombstones[start : start + len(record)] = record
             self._header[1] = start + len(record)
 
     def may_have(self, key: str) -> bool:
@@ -65,18 +65,19 @@ class ChangeSet:
             return False
         return self.has_all or all(self._filter[bit >> 3] >> (bit & 7) & 1 for bit in self._bits_of(key))
 
-    def fences(self) -> list[Fence]:
-        """Returns the fences. If one is of an unknown kind, every key counts as changed from now on.
+    def range_tombstones(self) -> list[RangeTombstone]:
+        """Returns the range tombstones. After one of an unknown kind, every key counts as changed.
 
         Raises struct.error if the buffer is damaged.
         """
-        found: list[Fence] = []
+        found: list[RangeTombstone] = []
         end = 0
         while end < self._header[1]:
-            kind, version, size = _FENCE.unpack_from(self._fences, end)
-            end += _FENCE.size + size
+            kind, version, size = _RANGE_TOMBSTONE.unpack_from(self._range_tombstones, end)
+            end += _RANGE_TOMBSTONE.size + size
             try:
-                found.append(Fence(FenceKind(kind), bytes(self._fences[end - size : end]).decode(), version))
+                pattern = bytes(self._range_tombstones[end - size : end]).decode()
+                found.append(RangeTombstone(RangeKind(kind), pattern, version))
             except ValueError:
                 self.add_all()
                 break
@@ -153,9 +154,9 @@ class WriteIntents:
             for changes in (self._journal if mode is JournalMode.SECOND else self._snapshot).recording:
                 changes.add(key)
 
-    def fenced(self, fence: Fence) -> None:
+    def invalidated(self, tombstone: RangeTombstone) -> None:
         for changes in self._snapshot.recording:
-            changes.add_fence(fence)
+            changes.add_range_tombstone(tombstone)
         if self._namespaces.strictest_journal():
             for changes in self._journal.recording:
-                changes.add_fence(fence)
+                changes.add_range_tombstone(tombstone)

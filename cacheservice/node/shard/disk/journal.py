@@ -14,7 +14,7 @@ from zlib import crc32
 from cacheservice.errors import NotOnDisk
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
-from cacheservice.node.shard.tombstones import Fence, FenceKind, covered_policies, plain_kind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, covered_policies, plain_kind
 from cacheservice.store import tags_of
 from cacheservice.telemetry.latency import CALL_WAITS, DISK
 
@@ -36,11 +36,11 @@ class PendingRecords:
     __slots__ = (
         "dropped",
         "entries",
-        "fences",
         "is_atomic",
         "is_durable",
         "needs_time",
         "on_disk",
+        "range_tombstones",
         "removals",
         "size",
     )
@@ -52,7 +52,7 @@ class PendingRecords:
         """Versions of the removals by key."""
         self.dropped: dict[str, int] = {}
         """Versions of entries that this node has dropped as unowned or outdated, by key."""
-        self.fences: list[Fence] = []
+        self.range_tombstones: list[RangeTombstone] = []
         self.is_atomic = False
         """Whether a restart must replay all records or none, because they include a transaction."""
         self.is_durable = False
@@ -161,16 +161,16 @@ class Journal:
         if any(self._pending.has(key) for key in keys):
             self._pending.is_atomic = True
 
-    def fenced(self, fence: Fence) -> None:
+    def invalidated(self, tombstone: RangeTombstone) -> None:
         """Records an invalidation, if it may concern a namespace with a journal."""
-        mode = self._mode_of(fence)
+        mode = self._mode_of(tombstone)
         if mode:
-            self._pending.fences.append(fence)
+            self._pending.range_tombstones.append(tombstone)
             self._account(mode, 0)
 
-    def _mode_of(self, fence: Fence) -> JournalMode:
+    def _mode_of(self, tombstone: RangeTombstone) -> JournalMode:
         return max(
-            [each.journal for each in covered_policies(fence, self._namespaces)], default=JournalMode.NONE
+            [each.journal for each in covered_policies(tombstone, self._namespaces)], default=JournalMode.NONE
         )
 
     def _account(self, mode: JournalMode, size: int) -> None:
@@ -238,18 +238,18 @@ class Journal:
             records.on_disk = asyncio.get_running_loop().create_future()
         return records.on_disk
 
-    def may_hold(self, fence: Fence) -> bool:
-        """Whether the disk may have entries with `journal = "write"` that the fence covers."""
-        if plain_kind(fence.kind) is FenceKind.TAG and not self._tags.may_have(fence.pattern):
+    def may_hold(self, tombstone: RangeTombstone) -> bool:
+        """Whether the disk may have entries with `journal = "write"` that the range tombstone covers."""
+        if plain_kind(tombstone.kind) is RangeKind.TAG and not self._tags.may_have(tombstone.pattern):
             return False
-        return self._mode_of(fence) is JournalMode.WRITE
+        return self._mode_of(tombstone) is JournalMode.WRITE
 
-    def wait_for_fence(self, fence: Fence, timeout_ms: int) -> Deferred[str] | None:
-        """Waits until a fence that was just recorded is durable; the result is the disk error, or empty.
+    def wait_for_range_tombstone(self, tombstone: RangeTombstone, timeout_ms: int) -> Deferred[str] | None:
+        """Waits until a range tombstone that was just recorded is durable; the result is any disk error.
 
-        Returns None unless the fence may cover a namespace with `journal = "write"`.
+        Returns None unless it may cover a namespace with `journal = "write"`.
         """
-        if self._mode_of(fence) is not JournalMode.WRITE:
+        if self._mode_of(tombstone) is not JournalMode.WRITE:
             return None
         return self.wait_durable("", timeout_ms, lambda _, failure: failure)
 

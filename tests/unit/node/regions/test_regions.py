@@ -27,7 +27,7 @@ from cacheservice.node.regions import regions as wiring
 from cacheservice.node.regions.outbox.outbox import PENDING
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
 from tests.simulation.transport import DirectTransport
@@ -132,7 +132,7 @@ async def test_in_a_cut_removals_beat_writes_and_writes_beat_loads() -> None:
     world = await World().start()
     world.cut.add("eu-us")
     await world.do("eu", Delete("c:1"), Set("c:2", b"eu"), Set("c:3", b"eu"))
-    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(RangeKind.TAG, "t", 1_000)
     await asyncio.sleep(1)
     await world.do("us", Set("c:1", b"us"), Set("c:2", b"us"), Set("c:4", b"us", tags=("t",)))
     await world.load("us", "c:3", b"us")
@@ -140,8 +140,8 @@ async def test_in_a_cut_removals_beat_writes_and_writes_beat_loads() -> None:
     assert await world.values("c:1", "c:2", "c:3", "c:4") == [None, b"us", b"eu", None] * 2
 
 
-@pytest.mark.parametrize(("kind", "pattern"), [(FenceKind.TAG, "t"), (FenceKind.PREFIX, "c")])
-async def test_an_invalidation_spares_local_keys_and_later_writes(kind: FenceKind, pattern: str) -> None:
+@pytest.mark.parametrize(("kind", "pattern"), [(RangeKind.TAG, "t"), (RangeKind.PREFIX, "c")])
+async def test_an_invalidation_spares_local_keys_and_later_writes(kind: RangeKind, pattern: str) -> None:
     world = await World(("ap", "eu", "us")).start()
     await world.do("us", *(Set(key, b"old", tags=("t",)) for key in ("c:1", "c:2", "cart")))
     await world.quiet()
@@ -156,7 +156,7 @@ async def test_a_flush_of_database_0_stops_crossing_values_and_spares_other_data
     world = await World().start()
     world.cut.add("eu-us")
     await world.do("us", *(Set(key, b"old") for key in (*KEYS, "i:1", "cart", "@db1:a")))
-    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(FenceKind.DATABASE_0, "", 1_000)
+    await world.clusters["eu"].nodes["n2"].invalidations.invalidate(RangeKind.DATABASE_0, "", 1_000)
     for node in world.clusters["eu"].nodes.values():
         assert node.regions is not None
         outbox = node.regions.outbox
@@ -228,7 +228,7 @@ async def test_rows_outlive_all_nodes_that_held_them() -> None:
     world.cut.add("eu-us")
     eu = world.clusters["eu"]
     await world.do("eu", *(Set(key, b"new") for key in KEYS))
-    await eu.nodes["n1"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+    await eu.nodes["n1"].invalidations.invalidate(RangeKind.TAG, "t", 1_000)
     for old, new in (("n1", "n3"), ("n2", "n4")):
         eu.add(new)
         await eu.settle()

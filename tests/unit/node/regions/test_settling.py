@@ -9,7 +9,7 @@ import pytest
 
 from cacheservice.node.operations import TO_LOAD, Delete, Set
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.tombstones import FenceKind
+from cacheservice.node.shard.tombstones import RangeKind
 from tests.unit.node.regions.test_regions import NAMESPACES, World
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -34,7 +34,7 @@ async def test_changes_from_another_region_open_the_window() -> None:
     await world.do("us", Set("c:tagged", b"old", tags=("t",)))
     await world.quiet()
     await world.do("eu", Delete("c:deleted"), Delete("i:deleted"), Set("i:written", b"new"))
-    for kind, pattern in (FenceKind.TAG, "t"), (FenceKind.PREFIX, "i:pre"):
+    for kind, pattern in (RangeKind.TAG, "t"), (RangeKind.PREFIX, "i:pre"):
         await world.clusters["eu"].nodes["n1"].invalidations.invalidate(kind, pattern, 1_000)
     await world.quiet()
     for key in ("c:deleted", "i:deleted", "i:written", "i:prefixed", "i:unchanged", "c:tagged"):

@@ -20,7 +20,7 @@ from cacheservice.node.operations import (
     Touch,
 )
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster, key_owned_by, keys_owned_by, outsider
 
@@ -61,12 +61,12 @@ async def test_a_replica_whose_clock_was_reset_drops_the_old_value(
     assert await cluster.values("n3", [KEY]) == [None]
 
 
-async def test_a_fence_reaches_a_replica_once_its_clock_is_corrected(cluster: Cluster) -> None:
+async def test_a_range_tombstone_reaches_a_replica_once_its_clock_is_corrected(cluster: Cluster) -> None:
     await cluster.write("n2", KEY, b"old")
     await asyncio.sleep(1)
     cluster.clocks["n3"].skew_ms = -2 * MAX_FOLLOWED_MS
     sender = cluster.nodes["n1"]
-    sender.invalidations.record(Fence(FenceKind.PREFIX, KEY, sender.shard.next_version()))
+    sender.invalidations.record(RangeTombstone(RangeKind.PREFIX, KEY, sender.shard.next_version()))
     await asyncio.sleep(1)
     cluster.clocks["n3"].skew_ms = 0
     await cluster.until(lambda: not cluster.holders(KEY), 1)

@@ -9,11 +9,17 @@ import pytest
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.invalidation import coordination
-from cacheservice.node.invalidation import sender as fence_sender
+from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import FENCE_BYTES, Applied, Fence, FenceKind, InvalidationResult
+from cacheservice.node.shard.tombstones import (
+    RANGE_TOMBSTONE_BYTES,
+    Applied,
+    InvalidationResult,
+    RangeKind,
+    RangeTombstone,
+)
 from cacheservice.store import Entry
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster, key_owned_by
 
@@ -30,11 +36,11 @@ async def cluster(cluster: Cluster) -> Cluster:
     return cluster
 
 
-async def invalidate(cluster: Cluster, via: str, kind: FenceKind, pattern: str) -> InvalidationResult:
+async def invalidate(cluster: Cluster, via: str, kind: RangeKind, pattern: str) -> InvalidationResult:
     return await cluster.nodes[via].invalidations.invalidate(kind, pattern, TIMEOUT_MS)
 
 
-def fences_sent(cluster: Cluster) -> list[tuple[str, str, int]]:
+def tombstones_sent(cluster: Cluster) -> list[tuple[str, str, int]]:
     return [
         (each.source, each.target, len(each.items))
         for each in cluster.requests
@@ -47,10 +53,10 @@ def held(cluster: Cluster) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "pattern"), [(FenceKind.TAG, "t"), (FenceKind.PREFIX, "user:"), (FenceKind.PREFIX, "")]
+    ("kind", "pattern"), [(RangeKind.TAG, "t"), (RangeKind.PREFIX, "user:"), (RangeKind.PREFIX, "")]
 )
 async def test_each_entry_is_removed_everywhere_and_counted_once(
-    cluster: Cluster, kind: FenceKind, pattern: str
+    cluster: Cluster, kind: RangeKind, pattern: str
 ) -> None:
     assert await invalidate(cluster, "n3", kind, pattern) == InvalidationResult(len(KEYS), ())
     assert held(cluster) == set()
@@ -62,7 +68,7 @@ async def test_many_tags_take_as_many_calls_as_one(cluster: Cluster) -> None:
     calls = []
     for tags, removed in ((["unused"], 0), (KEYS[1:], len(KEYS) - 1)):
         cluster.requests.clear()
-        done = await cluster.nodes["n1"].invalidations.invalidate(FenceKind.TAG, tags, TIMEOUT_MS)
+        done = await cluster.nodes["n1"].invalidations.invalidate(RangeKind.TAG, tags, TIMEOUT_MS)
         assert done == InvalidationResult(removed, ())
         calls.append(len(cluster.requests))
     assert calls[0] == calls[1]
@@ -71,13 +77,13 @@ async def test_many_tags_take_as_many_calls_as_one(cluster: Cluster) -> None:
 
 async def test_what_the_pattern_does_not_cover_stays(cluster: Cluster) -> None:
     await cluster.execute("n1", Set("user:1x", b"v", tags=("other",)), Set("other", b"v", tags=("t",)))
-    assert (await invalidate(cluster, "n2", FenceKind.PREFIX, "user:1x")).removed == 1
+    assert (await invalidate(cluster, "n2", RangeKind.PREFIX, "user:1x")).removed == 1
     assert held(cluster) == set(KEYS)
-    assert (await invalidate(cluster, "n2", FenceKind.TAG, "t")).removed == len(KEYS) + 1
+    assert (await invalidate(cluster, "n2", RangeKind.TAG, "t")).removed == len(KEYS) + 1
 
 
 async def test_what_is_written_afterwards_stays(cluster: Cluster) -> None:
-    await invalidate(cluster, "n1", FenceKind.PREFIX, "")
+    await invalidate(cluster, "n1", RangeKind.PREFIX, "")
     await cluster.execute("n4", *(Set(key, b"w", tags=("t",)) for key in KEYS))
     await asyncio.sleep(1)
     assert held(cluster) == set(KEYS)
@@ -87,13 +93,13 @@ async def test_writes_of_a_node_whose_clock_is_ahead_are_removed_too(cluster: Cl
     key = key_owned_by("n3", "n4")
     ahead = cluster.clock.wall_ms() + MAX_AHEAD_MS // 2 << LOGICAL_BITS
     merging.merge(cluster.nodes["n3"].shard, Change.of(key, Entry(b"v", ahead, 0)))
-    assert (await invalidate(cluster, "n1", FenceKind.PREFIX, key)).removed == 1
+    assert (await invalidate(cluster, "n1", RangeKind.PREFIX, key)).removed == 1
     assert cluster.holders(key) == set()
 
 
 async def test_an_older_write_that_was_in_flight_is_not_taken_in(cluster: Cluster) -> None:
     changes = {name: cluster.nodes[name].shard.change(KEYS[0]) for name in cluster.holders(KEYS[0])}
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    await invalidate(cluster, "n1", RangeKind.TAG, "t")
     for name, change in changes.items():
         assert change is not None
         assert merging.merge(cluster.nodes[name].shard, change) == 0
@@ -103,7 +109,7 @@ async def test_an_older_write_that_was_in_flight_is_not_taken_in(cluster: Cluste
 async def test_whoever_gives_no_answer_is_named_and_told_later(cluster: Cluster) -> None:
     cluster.cut_off.add("n4")
     there = {key for key in KEYS if "n4" in cluster.holders(key)}
-    done = await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    done = await invalidate(cluster, "n1", RangeKind.TAG, "t")
     assert done.unreachable == ("n4",)
     assert done.removed == len(KEYS)
     assert held(cluster) == there
@@ -114,68 +120,68 @@ async def test_whoever_gives_no_answer_is_named_and_told_later(cluster: Cluster)
     assert held(cluster) == set()
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert fences_sent(cluster) == []
+    assert tombstones_sent(cluster) == []
 
 
 async def test_a_node_whose_responses_were_lost_is_told_later(cluster: Cluster) -> None:
     cluster.mute.add("n4")
-    assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == ("n4",)
+    assert (await invalidate(cluster, "n1", RangeKind.TAG, "t")).unreachable == ("n4",)
     cluster.mute.clear()
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert {target for _, target, _ in fences_sent(cluster)} == {"n4"}
+    assert {target for _, target, _ in tombstones_sent(cluster)} == {"n4"}
     assert held(cluster) == set()
 
 
 async def test_each_is_told_what_it_lacks_and_no_more(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fence_sender, "RELAYED_FENCES", 0)
-    await invalidate(cluster, "n1", FenceKind.TAG, "one")
+    monkeypatch.setattr(sending, "RELAYED_TOMBSTONES", 0)
+    await invalidate(cluster, "n1", RangeKind.TAG, "one")
     cluster.cut_off = {"n3"}
-    await invalidate(cluster, "n1", FenceKind.TAG, "two")
+    await invalidate(cluster, "n1", RangeKind.TAG, "two")
     cluster.cut_off = {"n3", "n4"}
     for tag in ("three", "four"):
         with pytest.raises(NoOwnerReachable, match="not invalidated everywhere"):
-            await invalidate(cluster, "n1", FenceKind.TAG, tag)
+            await invalidate(cluster, "n1", RangeKind.TAG, tag)
     cluster.cut_off = set()
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert sorted(fences_sent(cluster)) == [("n1", "n3", 3), ("n1", "n4", 2)]
+    assert sorted(tombstones_sent(cluster)) == [("n1", "n3", 3), ("n1", "n4", 2)]
 
 
 async def test_who_was_away_gets_all_that_is_remembered(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fence_sender, "RELAYED_FENCES", 1)
+    monkeypatch.setattr(sending, "RELAYED_TOMBSTONES", 1)
     for tag in ("one", "two", "three"):
-        await invalidate(cluster, "n1", FenceKind.TAG, tag)
+        await invalidate(cluster, "n1", RangeKind.TAG, tag)
     cluster.crash("n4")
     cluster.add("n4")
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert set(fences_sent(cluster)) == {("n1", "n2", 1), ("n1", "n3", 1), ("n1", "n4", 3)}
-    assert len(cluster.nodes["n4"].shard.fences) == 3
+    assert set(tombstones_sent(cluster)) == {("n1", "n2", 1), ("n1", "n3", 1), ("n1", "n4", 3)}
+    assert len(cluster.nodes["n4"].shard.range_tombstones) == 3
 
 
 async def test_many_go_some_at_a_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fence_sender, "FENCES_PER_REQUEST", 2)
+    monkeypatch.setattr(sending, "TOMBSTONES_PER_REQUEST", 2)
     cluster.cut_off.add("n4")
     for number in range(5):
-        await invalidate(cluster, "n1", FenceKind.TAG, str(number))
+        await invalidate(cluster, "n1", RangeKind.TAG, str(number))
     cluster.cut_off.clear()
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert fences_sent(cluster) == [("n1", "n4", 2), ("n1", "n4", 2), ("n1", "n4", 1)]
+    assert tombstones_sent(cluster) == [("n1", "n4", 2), ("n1", "n4", 2), ("n1", "n4", 1)]
 
 
 async def test_a_node_that_died_recently_is_named(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordination, "FENCE_MS", 3_000)
+    monkeypatch.setattr(coordination, "RANGE_TOMBSTONE_MS", 3_000)
     for _ in range(2):
         cluster.crash("n4")
         cluster.gossip()
         for unreachable in (("n4",), ("n4",), ()):
-            assert (await invalidate(cluster, "n1", FenceKind.TAG, "t")).unreachable == unreachable
+            assert (await invalidate(cluster, "n1", RangeKind.TAG, "t")).unreachable == unreachable
             await asyncio.sleep(2)
         cluster.add("n4")
         await asyncio.sleep(1)
@@ -189,7 +195,7 @@ async def test_an_older_entry_under_another_tag_does_not_return(
     if is_declared_dead:
         cluster.gossip()
     await cluster.execute("n1", *(Set(key, b"w", tags=("other",)) for key in KEYS))
-    await invalidate(cluster, "n1", FenceKind.TAG, "other")
+    await invalidate(cluster, "n1", RangeKind.TAG, "other")
     await asyncio.sleep(1)
     await cluster.heal()
     assert held(cluster) == set()
@@ -199,7 +205,7 @@ async def test_a_newer_entry_under_another_tag_that_was_missed_stays(cluster: Cl
     shard = cluster.nodes["n1"].shard
     key = next(key for key in KEYS if shard.holds(key))
     newer = Entry(b"newer", shard.version(key) + 1, 0, tags=("other",))
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    await invalidate(cluster, "n1", RangeKind.TAG, "t")
     merging.merge(shard, Change.of(key, newer))
     assert shard.change(key) == Change.of(key, newer)
 
@@ -207,10 +213,12 @@ async def test_a_newer_entry_under_another_tag_that_was_missed_stays(cluster: Cl
 @pytest.mark.parametrize("told", [False, True], ids=["asked", "told"])
 async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Cluster, told: bool) -> None:
     invalidations = cluster.nodes["n1"].invalidations
-    fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
-    work = invalidations.apply([fence]) if told else invalidations.invalidate(FenceKind.TAG, "t", TIMEOUT_MS)
+    tombstone = RangeTombstone(RangeKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
+    work = (
+        invalidations.apply([tombstone]) if told else invalidations.invalidate(RangeKind.TAG, "t", TIMEOUT_MS)
+    )
     caller = asyncio.create_task(work)
-    while not len(cluster.nodes["n1"].shard.fences):
+    while not len(cluster.nodes["n1"].shard.range_tombstones):
         await asyncio.sleep(0)
     caller.cancel()
     while cluster.nodes["n1"].shard.running_sweeps:
@@ -219,34 +227,34 @@ async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Clust
     assert len(cluster.nodes["n1"].shard.store) == 0
 
 
-async def test_the_same_fence_removes_nothing_twice(cluster: Cluster) -> None:
-    fence = Fence(FenceKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
+async def test_the_same_range_tombstone_removes_nothing_twice(cluster: Cluster) -> None:
+    tombstone = RangeTombstone(RangeKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
     here = sum(RING.owners(key, 1) == ("n1",) for key in KEYS)
-    assert (await cluster.nodes["n1"].invalidations.apply([fence])).removed == here > 0
-    assert (await cluster.nodes["n1"].invalidations.apply([fence])).removed == 0
+    assert (await cluster.nodes["n1"].invalidations.apply([tombstone])).removed == here > 0
+    assert (await cluster.nodes["n1"].invalidations.apply([tombstone])).removed == 0
 
 
 async def test_the_response_comes_in_time_though_others_hang(cluster: Cluster) -> None:
     cluster.mute = {"n2", "n3", "n4"}
     async with asyncio.timeout(1):
         with pytest.raises(NotReady):
-            await cluster.nodes["n1"].invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+            await cluster.nodes["n1"].invalidations.invalidate(RangeKind.TAG, "t", 1_000)
 
 
 @pytest.mark.slow
 async def test_an_isolated_node_acknowledges_no_invalidation(cluster: Cluster) -> None:
     await cluster.exclude("n1")
     with pytest.raises(NotReady, match="n2, n3, n4 did not confirm"):
-        await invalidate(cluster, "n1", FenceKind.TAG, "t")
+        await invalidate(cluster, "n1", RangeKind.TAG, "t")
 
 
-async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_fence(
+async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_range_tombstone(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.split("n1", "n2")
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
-    monkeypatch.setattr("cacheservice.node.shard.tombstones.FENCE_MS", 0)
-    assert [*cluster.nodes["n1"].shard.fences, *cluster.nodes["n2"].shard.fences] == []
+    await invalidate(cluster, "n1", RangeKind.TAG, "t")
+    monkeypatch.setattr("cacheservice.node.shard.tombstones.RANGE_TOMBSTONE_MS", 0)
+    assert [*cluster.nodes["n1"].shard.range_tombstones, *cluster.nodes["n2"].shard.range_tombstones] == []
     monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 5_000)
     await cluster.heal()
     assert held(cluster)
@@ -254,17 +262,17 @@ async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_fence(
     assert held(cluster) == set()
 
 
-async def test_a_repeated_fence_is_confirmed_only_after_its_sweep(cluster: Cluster) -> None:
+async def test_a_repeated_range_tombstone_is_confirmed_only_after_its_sweep(cluster: Cluster) -> None:
     node = cluster.nodes["n1"]
-    fence = Fence(FenceKind.TAG, "t", node.shard.next_version())
-    first = asyncio.create_task(node.invalidations.apply([fence]))
+    tombstone = RangeTombstone(RangeKind.TAG, "t", node.shard.next_version())
+    first = asyncio.create_task(node.invalidations.apply([tombstone]))
     await asyncio.sleep(0)
-    await node.invalidations.apply([fence])
+    await node.invalidations.apply([tombstone])
     assert not any(map(node.shard.holds, KEYS))
     await first
 
 
-async def test_a_late_fence_spares_later_writes_on_a_node_whose_clock_is_behind(
+async def test_a_late_range_tombstone_spares_later_writes_on_a_node_whose_clock_is_behind(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.clocks["n1"].skew_ms = 30_000
@@ -272,23 +280,23 @@ async def test_a_late_fence_spares_later_writes_on_a_node_whose_clock_is_behind(
     with monkeypatch.context() as patch:
         patch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0))
         with pytest.raises(NotReady):
-            await invalidate(cluster, "n1", FenceKind.TAG, "t")
+            await invalidate(cluster, "n1", RangeKind.TAG, "t")
         await cluster.write("n2", key, b"later", tags=("t",))
     await cluster.until(lambda: not held(cluster))
     assert await cluster.values("n2", [key]) == [b"later"]
 
 
-async def test_a_strict_read_succeeds_while_only_a_replica_has_the_fence() -> None:
+async def test_a_strict_read_succeeds_while_only_a_replica_has_the_range_tombstone() -> None:
     cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(is_strict=True))).start()
     written = await cluster.write("n1", key := key_owned_by("n1", "n2"), b"v", tags=("t",))
-    await cluster.nodes["n2"].invalidations.apply([Fence(FenceKind.TAG, "t", written.version)])
+    await cluster.nodes["n2"].invalidations.apply([RangeTombstone(RangeKind.TAG, "t", written.version)])
     assert await cluster.values("n1", [key]) == [b"v"]
 
 
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_node_catches_up_while_invalidations_overlap(cluster: Cluster, restarts: bool) -> None:
     await cluster.exclude("n2")
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    await invalidate(cluster, "n1", RangeKind.TAG, "t")
     cluster.response_ms = 50
     if restarts:
         cluster.crash("n2")
@@ -296,27 +304,28 @@ async def test_a_node_catches_up_while_invalidations_overlap(cluster: Cluster, r
     async with asyncio.TaskGroup() as group, asyncio.timeout(5):
         healing = group.create_task(cluster.heal())
         while not healing.done():
-            group.create_task(invalidate(cluster, "n1", FenceKind.TAG, "other"))
+            group.create_task(invalidate(cluster, "n1", RangeKind.TAG, "other"))
             await asyncio.sleep(0.03)
     assert held(cluster) == set()
 
 
 async def test_concurrent_invalidations_send_a_backlog_once(cluster: Cluster) -> None:
     for number in range(100):
-        cluster.nodes["n1"].invalidations.record(Fence(FenceKind.TAG, f"old{number}", 1))
+        cluster.nodes["n1"].invalidations.record(RangeTombstone(RangeKind.TAG, f"old{number}", 1))
     cluster.response_ms = 50
-    await asyncio.gather(*(invalidate(cluster, "n1", FenceKind.TAG, tag) for tag in "abct"))
+    await asyncio.gather(*(invalidate(cluster, "n1", RangeKind.TAG, tag) for tag in "abct"))
     await asyncio.sleep(1)
-    assert sorted(target for _, target, count in fences_sent(cluster) if count >= 100) == ["n2", "n3", "n4"]
+    targets = [target for _, target, count in tombstones_sent(cluster) if count >= 100]
+    assert sorted(targets) == ["n2", "n3", "n4"]
     assert held(cluster) == set()
 
 
 async def test_concurrent_invalidations_count_their_own_entries(cluster: Cluster) -> None:
     await cluster.execute("n1", *(Set(key, b"v", tags=("few",)) for key in KEYS[:10]))
     cluster.nodes["n1"].invalidations.record(
-        Fence(FenceKind.PREFIX, "user:39", cluster.nodes["n1"].shard.next_version())
+        RangeTombstone(RangeKind.PREFIX, "user:39", cluster.nodes["n1"].shard.next_version())
     )
-    done = await asyncio.gather(*(invalidate(cluster, "n1", FenceKind.TAG, tag) for tag in ("none", "few")))
+    done = await asyncio.gather(*(invalidate(cluster, "n1", RangeKind.TAG, tag) for tag in ("none", "few")))
     assert [each.removed for each in done] == [0, 10]
 
 
@@ -324,73 +333,75 @@ async def test_a_tag_does_not_wait_for_the_sweep_of_a_prefix(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster.nodes["n2"].sweeps, "remove", lambda *_: asyncio.sleep(0.2, 0))
-    slow = asyncio.create_task(invalidate(cluster, "n1", FenceKind.PREFIX, "other:"))
+    slow = asyncio.create_task(invalidate(cluster, "n1", RangeKind.PREFIX, "other:"))
     await asyncio.sleep(0.05)
     monkeypatch.undo()
     async with asyncio.timeout(0.05):
-        await invalidate(cluster, "n1", FenceKind.TAG, "t")
+        await invalidate(cluster, "n1", RangeKind.TAG, "t")
     await slow
 
 
 @pytest.mark.parametrize("later", [5, 20])
-async def test_an_excluded_node_misses_more_fences_than_the_table_holds(
+async def test_an_excluded_node_misses_more_range_tombstones_than_the_table_holds(
     monkeypatch: pytest.MonkeyPatch, later: int
 ) -> None:
-    monkeypatch.setattr("cacheservice.node.shard.tombstones.MAX_FENCE_BYTES", 4 * FENCE_BYTES)
-    monkeypatch.setattr(fence_sender, "FENCES_PER_REQUEST", 2)
+    monkeypatch.setattr(
+        "cacheservice.node.shard.tombstones.MAX_RANGE_TOMBSTONE_BYTES", 4 * RANGE_TOMBSTONE_BYTES
+    )
+    monkeypatch.setattr(sending, "TOMBSTONES_PER_REQUEST", 2)
     cluster = await Cluster().start()
     await cluster.execute("n1", *(Set(key, b"v", tags=("t",)) for key in KEYS))
     await cluster.exclude("n2")
     for tag in ("t", *map(str, range(later))):
-        await invalidate(cluster, "n1", FenceKind.TAG, tag)
+        await invalidate(cluster, "n1", RangeKind.TAG, tag)
     await cluster.heal()
     assert held(cluster) == set()
 
 
-async def test_fences_are_relayed_once_however_often_a_member_stalls(cluster: Cluster) -> None:
+async def test_range_tombstones_are_relayed_once_however_often_a_member_stalls(cluster: Cluster) -> None:
     for tags in ("abc", "d", ""):
         for tag in tags:
-            await invalidate(cluster, "n2", FenceKind.TAG, tag)
+            await invalidate(cluster, "n2", RangeKind.TAG, tag)
         cluster.requests.clear()
         await cluster.exclude("n4")
         await cluster.heal()
-        assert sum(count for _, target, count in fences_sent(cluster) if target == "n3") == len(tags)
+        assert sum(count for _, target, count in tombstones_sent(cluster) if target == "n3") == len(tags)
 
 
-async def test_a_drained_node_acknowledges_no_fence_that_only_its_backlog_would_deliver(
+async def test_a_drained_node_acknowledges_no_range_tombstone_that_only_its_backlog_would_deliver(
     cluster: Cluster,
 ) -> None:
     cluster.gossip(leaving={"n1"})
     await cluster.nodes["n1"].drained()
-    await invalidate(cluster, "n1", FenceKind.TAG, "all confirm")
+    await invalidate(cluster, "n1", RangeKind.TAG, "all confirm")
     cluster.cut_off.add("n2")
     await asyncio.sleep(2)
     try:
-        await invalidate(cluster, "n1", FenceKind.TAG, "t")
+        await invalidate(cluster, "n1", RangeKind.TAG, "t")
     except NotReady:
-        await invalidate(cluster, "n3", FenceKind.TAG, "t")
+        await invalidate(cluster, "n3", RangeKind.TAG, "t")
     cluster.crash("n1")
     await cluster.heal()
     assert held(cluster) == set()
 
 
 @pytest.mark.parametrize("is_announced", [False, True])
-async def test_a_node_is_excluded_and_back_while_a_fence_is_in_flight(
+async def test_a_node_is_excluded_and_back_while_a_range_tombstone_is_in_flight(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_announced: bool
 ) -> None:
     invalidations, is_back = cluster.nodes["n1"].invalidations, asyncio.Event()
     request = invalidations.sender._request
 
-    async def miss_n2(node_id: str, fences: list[Fence], timeout_ms: int) -> Applied | None:
+    async def miss_n2(node_id: str, tombstones: list[RangeTombstone], timeout_ms: int) -> Applied | None:
         if timeout_ms < 5_000 or is_back.is_set():
-            return await request(node_id, fences, timeout_ms)
+            return await request(node_id, tombstones, timeout_ms)
         await is_back.wait()
-        return None if node_id == "n2" else await request(node_id, fences, timeout_ms)
+        return None if node_id == "n2" else await request(node_id, tombstones, timeout_ms)
 
     monkeypatch.setattr(invalidations.sender, "_request", miss_n2)
     if not is_announced:
         await cluster.exclude("n2")
-    call = asyncio.create_task(invalidations.invalidate(FenceKind.TAG, "t", 20_000))
+    call = asyncio.create_task(invalidations.invalidate(RangeKind.TAG, "t", 20_000))
     await asyncio.sleep(0.1)
     await cluster.exclude("n2")
     await cluster.heal()
@@ -402,36 +413,38 @@ async def test_a_node_is_excluded_and_back_while_a_fence_is_in_flight(
 async def test_a_coordinator_dies_with_the_backlog_of_an_excluded_node(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fence_sender, "RELAYED_FENCES", 0)
+    monkeypatch.setattr(sending, "RELAYED_TOMBSTONES", 0)
     await cluster.exclude("n2")
-    await invalidate(cluster, "n1", FenceKind.TAG, "t")
+    await invalidate(cluster, "n1", RangeKind.TAG, "t")
     cluster.crash("n1")
     await cluster.heal()
     assert held(cluster) == set()
 
 
 @pytest.mark.parametrize("ahead", ["n1", "n2"])
-async def test_no_fence_is_made_while_a_clock_is_too_far_ahead(cluster: Cluster, ahead: str) -> None:
+async def test_no_range_tombstone_is_made_while_a_clock_is_too_far_ahead(
+    cluster: Cluster, ahead: str
+) -> None:
     cluster.clocks[ahead].skew_ms = 2 * MAX_FOLLOWED_MS
     with pytest.raises(NotReady, match="clock") as raised:
-        await invalidate(cluster, "n1", FenceKind.TAG, "t")
+        await invalidate(cluster, "n1", RangeKind.TAG, "t")
     assert raised.value.metadata == {"invalidation": "refused"}
-    assert not any(len(node.shard.fences) for node in cluster.nodes.values())
+    assert not any(len(node.shard.range_tombstones) for node in cluster.nodes.values())
 
 
 async def test_a_backlog_is_bounded_in_bytes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fence_sender, "FENCES_PER_REQUEST", 2)
+    monkeypatch.setattr(sending, "TOMBSTONES_PER_REQUEST", 2)
     invalidations, long = cluster.nodes["n1"].invalidations, "é" + "x" * 1_000
     for version, prefix in enumerate([*map(str, range(20)), *[long] * 20], 1):
-        invalidations.record(Fence(FenceKind.PREFIX, prefix, version))
+        invalidations.record(RangeTombstone(RangeKind.PREFIX, prefix, version))
     await asyncio.sleep(1)
-    assert 21 <= sum(count for _, target, count in fences_sent(cluster) if target == "n2") <= 25
+    assert 21 <= sum(count for _, target, count in tombstones_sent(cluster) if target == "n2") <= 25
 
 
 async def test_a_flush_of_database_0_on_the_losing_side_is_repeated(cluster: Cluster) -> None:
     await cluster.write("n1", "@db1:a", b"v")
     await cluster.split("n3", "n4")
-    await invalidate(cluster, "n3", FenceKind.DATABASE_0, "")
+    await invalidate(cluster, "n3", RangeKind.DATABASE_0, "")
     await asyncio.sleep(1)
     await cluster.execute("n1", *(Set(key, b"w") for key in [*KEYS, "@db1:a"]))
     await cluster.heal()
@@ -450,6 +463,6 @@ async def test_an_invalidation_fails_if_a_member_does_not_know_its_kind(
     monkeypatch.setattr(older, "apply", refuse)
     monkeypatch.setattr(older, "next_version", lambda *args: refuse() if args[2] else next_version(*args))
     with pytest.raises(NotReady, match="n2 did not confirm") as refusal:
-        await invalidate(cluster, "n1", FenceKind.DATABASE_0, "")
+        await invalidate(cluster, "n1", RangeKind.DATABASE_0, "")
     assert refusal.value.metadata["invalidation"] == "refused"
     assert await cluster.values("n2", KEYS) == [b"v"] * len(KEYS)

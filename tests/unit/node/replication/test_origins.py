@@ -15,7 +15,7 @@ from cacheservice.node.replication.reconciliation import Reconciliation
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.source_versions import MAX_ANNOUNCED
-from cacheservice.node.shard.tombstones import FENCE_MS, Applied, Fence, FenceKind
+from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, Applied, RangeKind, RangeTombstone
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import is_plain
 from cacheservice.v1 import collections_pb2 as pb
@@ -47,7 +47,7 @@ def stored(cluster: Cluster, key: str) -> list[bytes]:
     return list(filter(None, found))
 
 
-async def race(cluster: Cluster, kind: FenceKind, edit: Operation) -> list[object]:
+async def race(cluster: Cluster, kind: RangeKind, edit: Operation) -> list[object]:
     """Starts the edit in every turn of the event loop until an invalidation has returned."""
     call = asyncio.create_task(cluster.nodes["n1"].invalidations.invalidate(kind, ["t", "a:"], TIMEOUT_MS))
     edits = []
@@ -65,8 +65,8 @@ async def cluster(cluster: Cluster) -> Cluster:
     return cluster
 
 
-@pytest.mark.parametrize("kind", [FenceKind.TAG, FenceKind.PREFIX])
-async def test_no_edit_saves_the_old_contents(cluster: Cluster, kind: FenceKind) -> None:
+@pytest.mark.parametrize("kind", [RangeKind.TAG, RangeKind.PREFIX])
+async def test_no_edit_saves_the_old_contents(cluster: Cluster, kind: RangeKind) -> None:
     survivors = []
     for name, (first, edit) in EDITS.items():
         await cluster.execute("n1", transaction(f"DEL {KEY} {OTHER}"), first)
@@ -80,7 +80,7 @@ async def test_no_edit_saves_the_old_contents(cluster: Cluster, kind: FenceKind)
 
 async def test_a_counter_begins_anew_exactly_once(cluster: Cluster) -> None:
     await cluster.one("n1", VALUE)
-    results = await race(cluster, FenceKind.PREFIX, Increment(KEY))
+    results = await race(cluster, RangeKind.PREFIX, Increment(KEY))
     totals = sorted(each.value for each in results if isinstance(each, IncrementResult))
     new = sum(total < 1_000_000 for total in totals)
     assert totals == [*range(1, new + 1), *range(1_000_001, 1_000_001 + len(results) - new)]
@@ -89,33 +89,35 @@ async def test_a_counter_begins_anew_exactly_once(cluster: Cluster) -> None:
 
 async def test_an_old_value_may_move_under_the_prefix_afterwards(cluster: Cluster) -> None:
     await cluster.write("n1", "b:{k}", b"v")
-    await cluster.nodes["n1"].invalidations.invalidate(FenceKind.PREFIX, "a:", TIMEOUT_MS)
+    await cluster.nodes["n1"].invalidations.invalidate(RangeKind.PREFIX, "a:", TIMEOUT_MS)
     await cluster.one("n1", transaction(f"RENAME b:{{k}} {KEY}"))
     for node in cluster.nodes.values():
-        [fence] = node.shard.fences
-        assert not any(node.shard.store.invalidate_prefix("a:", fence.version))
+        [tombstone] = node.shard.range_tombstones
+        assert not any(node.shard.store.invalidate_prefix("a:", tombstone.version))
     assert len(cluster.holders(KEY)) == 2
 
 
-async def test_a_fence_holds_before_its_sweep_arrives(cluster: Cluster) -> None:
+async def test_a_range_tombstone_holds_before_its_sweep_arrives(cluster: Cluster) -> None:
     shard = cluster.nodes["n1"].shard
     writing.apply(shard, VALUE)
-    fence = Fence(FenceKind.TAG, "t", shard.next_version())
-    sweep = asyncio.create_task(cluster.nodes["n1"].invalidations.apply([fence]))
+    tombstone = RangeTombstone(RangeKind.TAG, "t", shard.next_version())
+    sweep = asyncio.create_task(cluster.nodes["n1"].invalidations.apply([tombstone]))
     await asyncio.sleep(0)
     assert shard.holds(KEY)
-    writing.apply(shard, Touch(KEY, FENCE_MS))
+    writing.apply(shard, Touch(KEY, RANGE_TOMBSTONE_MS))
     await sweep
     assert not shard.holds(KEY)
 
 
-async def test_a_repeated_fence_removes_what_the_winning_side_keeps_touching(cluster: Cluster) -> None:
+async def test_a_repeated_range_tombstone_removes_what_the_winning_side_keeps_touching(
+    cluster: Cluster,
+) -> None:
     await cluster.split("n3", "n4")
     await cluster.one("n1", VALUE)
-    await cluster.nodes["n3"].invalidations.invalidate(FenceKind.TAG, "t", TIMEOUT_MS)
+    await cluster.nodes["n3"].invalidations.invalidate(RangeKind.TAG, "t", TIMEOUT_MS)
     healing = asyncio.create_task(cluster.heal())
     while not healing.done():
-        await cluster.one("n1", Touch(KEY, FENCE_MS))
+        await cluster.one("n1", Touch(KEY, RANGE_TOMBSTONE_MS))
         await asyncio.sleep(0.005)
     await healing
     assert not cluster.holders(KEY)
@@ -123,9 +125,9 @@ async def test_a_repeated_fence_removes_what_the_winning_side_keeps_touching(clu
 
 async def test_entries_that_no_invalidation_can_cover_stay_plain(cluster: Cluster) -> None:
     invalidations = cluster.nodes["n1"].invalidations
-    await invalidations.invalidate(FenceKind.PREFIX, "b:", 100)
+    await invalidations.invalidate(RangeKind.PREFIX, "b:", 100)
     await asyncio.sleep(0.2)
-    await invalidations.invalidate(FenceKind.TAG, "t", TIMEOUT_MS)
+    await invalidations.invalidate(RangeKind.TAG, "t", TIMEOUT_MS)
     await cluster.execute("n1", Increment(KEY), Increment(KEY))
     assert list(map(is_plain, stored(cluster, KEY))) == [True, True]
 
@@ -154,7 +156,7 @@ async def test_no_edit_saves_what_the_other_side_has_removed(
     await split(cluster)
     assert cluster.holders(KEY) == cluster.nodes.keys()
     if removal in ("tag", "prefix"):
-        await cluster.nodes[remover].invalidations.invalidate(FenceKind[removal.upper()], ["t", "a:"], 100)
+        await cluster.nodes[remover].invalidations.invalidate(RangeKind[removal.upper()], ["t", "a:"], 100)
     if removal not in ("tag", "prefix") or remover == WINNER:  # A key that the winner lacks stays missing.
         await cluster.one(
             remover, Delete(KEY) if removal == "delete" else Set(KEY, b"7", if_present=removal == "swap")
@@ -200,10 +202,10 @@ async def test_a_failed_invalidation_spares_a_later_edit(
     await asyncio.sleep(0 if meanwhile == "join" else 6)
     failing, other = cluster.nodes[LOSER].invalidations, cluster.nodes[WINNER].invalidations
     if meanwhile == "invalidations":
-        await other.invalidate(FenceKind.TAG, "t", 60_000)
+        await other.invalidate(RangeKind.TAG, "t", 60_000)
     await cluster.one("n1", VALUE)
     if meanwhile == "invalidations":
-        await other.invalidate(FenceKind.PREFIX, "b:", 60_000)
+        await other.invalidate(RangeKind.PREFIX, "b:", 60_000)
     announce = failing._transport.next_version
 
     async def announce_slowly(node_id: str, **options: Any) -> int:
@@ -214,23 +216,23 @@ async def test_a_failed_invalidation_spares_a_later_edit(
         patch.setattr(failing._transport, "next_version", announce_slowly)
         patch.setattr(failing.sender, "_request", lambda *_: asyncio.sleep(0))
         with pytest.raises(NotReady):
-            await failing.invalidate(FenceKind.TAG, "t", 1_000)
+            await failing.invalidate(RangeKind.TAG, "t", 1_000)
         if meanwhile == "overflow":
             with suppress(NotReady):
-                other.next_version(0, 100, [Fence(FenceKind.TAG, "other", 0)] * (MAX_ANNOUNCED + 1))
+                other.next_version(0, 100, [RangeTombstone(RangeKind.TAG, "other", 0)] * (MAX_ANNOUNCED + 1))
         await cluster.one("n1", Increment(KEY))
-    await cluster.until(lambda: not any(each.fences for each in failing.sender._backlogs.values()))
+    await cluster.until(lambda: not any(each.tombstones for each in failing.sender._backlogs.values()))
     assert len(cluster.holders(KEY)) == 3
     assert await cluster.values("n1", [KEY]) == [b"1000001"]
 
 
-async def test_a_fence_that_outlasts_its_announcement_is_not_acknowledged(
+async def test_a_range_tombstone_that_outlasts_its_announcement_is_not_acknowledged(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     invalidations = cluster.nodes["n1"].invalidations
     monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.95, 0))
     with pytest.raises(NotReady):
-        await invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+        await invalidations.invalidate(RangeKind.TAG, "t", 1_000)
 
 
 async def test_a_primary_that_has_missed_the_announcement_saves_nothing(
@@ -251,20 +253,20 @@ async def test_a_primary_that_has_missed_the_announcement_saves_nothing(
         return await read(node_id, **options)
 
     monkeypatch.setattr(invalidations._transport, "next_version", let_it_join)
-    await invalidations.invalidate(FenceKind.TAG, "t", 30_000)
+    await invalidations.invalidate(RangeKind.TAG, "t", 30_000)
     assert not has_old_contents(cluster)
 
 
 async def test_a_node_without_room_for_the_announcement_fails_the_invalidation(cluster: Cluster) -> None:
     await cluster.one("n1", VALUE)
     full, other = cluster.nodes[WINNER].invalidations, cluster.nodes[LOSER].invalidations
-    full.next_version(0, 500, [Fence(FenceKind.TAG, "other", 0)] * MAX_ANNOUNCED)
+    full.next_version(0, 500, [RangeTombstone(RangeKind.TAG, "other", 0)] * MAX_ANNOUNCED)
     for each in full, other:
         with pytest.raises(NotReady):
-            await each.invalidate(FenceKind.TAG, "t", 100)
+            await each.invalidate(RangeKind.TAG, "t", 100)
     assert len(cluster.holders(KEY)) == 2
     await asyncio.sleep(2)
-    assert (await other.invalidate(FenceKind.TAG, "t", 100)).removed == 1
+    assert (await other.invalidate(RangeKind.TAG, "t", 100)).removed == 1
 
 
 async def test_invalidations_beyond_the_limit_wait_for_half_of_their_timeout(
@@ -273,10 +275,10 @@ async def test_invalidations_beyond_the_limit_wait_for_half_of_their_timeout(
     invalidations = cluster.nodes["n1"].invalidations
     monkeypatch.setattr("cacheservice.node.invalidation.coordination.MAX_COORDINATED", 2)
     monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, Applied(0)))
-    calls = (invalidations.invalidate(FenceKind.TAG, f"t{each}", 1_000) for each in range(8))
+    calls = (invalidations.invalidate(RangeKind.TAG, f"t{each}", 1_000) for each in range(8))
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert [isinstance(each, NotReady) for each in results] == [False] * 6 + [True] * 2
-    await invalidations.invalidate(FenceKind.TAG, ["more", "than", "the", "limit"], 1_000)
+    await invalidations.invalidate(RangeKind.TAG, ["more", "than", "the", "limit"], 1_000)
 
 
 async def test_an_invalidation_without_a_quorum_announces_nothing(
@@ -285,5 +287,5 @@ async def test_an_invalidation_without_a_quorum_announces_nothing(
     node = cluster.nodes["n1"]
     monkeypatch.setattr(Configuration, "has_quorum", lambda *_: False)
     with pytest.raises(NoOwnerReachable):
-        await node.invalidations.invalidate(FenceKind.TAG, "t", 1_000)
+        await node.invalidations.invalidate(RangeKind.TAG, "t", 1_000)
     assert not node.shard.source_versions.announcements.cover(KEY, ("t",), 1, node.now_ms())

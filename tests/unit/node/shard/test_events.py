@@ -18,7 +18,7 @@ from cacheservice.node.shard import merging, writing
 from cacheservice.node.shard.events import Backlog, ChangeEvent, Events, Lost, Notification
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import Entry, Store
 
 
@@ -91,14 +91,14 @@ def test_copies_are_events_if_they_change_something(at: Fixture) -> None:
 
 def test_a_copy_that_removes_an_older_entry_by_the_way_is_an_event(at: Fixture) -> None:
     backlog = at.backlog()
-    for name in ("large", "fenced"):
+    for name in ("large", "covered"):
         at.do(Set(name, b"1"))
     version = at.do(Set("last", b"1"))
-    at.shard.fence(Fence(FenceKind.TAG, "t", version + 5))
+    at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "t", version + 5))
     with at.events.watched([], backlog):
         assert merging.merge(at.shard, Change.of("large", Entry(bytes(1 << 17), version + 1, 1))) == 0
-        assert merging.merge(at.shard, Change.of("fenced", Entry(b"2", version + 2, 1, tags=("t",)))) == 0
-    assert told(backlog) == [(key("large", version + 1), 1), (key("fenced", version + 2), 2)]
+        assert merging.merge(at.shard, Change.of("covered", Entry(b"2", version + 2, 1, tags=("t",)))) == 0
+    assert told(backlog) == [(key("large", version + 1), 1), (key("covered", version + 2), 2)]
 
 
 def test_what_fails_changes_nothing_and_is_no_event(at: Fixture) -> None:
@@ -123,9 +123,9 @@ def test_a_watcher_is_told_of_its_prefixes_alone(at: Fixture) -> None:
     ):
         for name in ("user:1", "user:2", "conf:1", "other"):
             at.do(Set(name, b"v"))
-        at.events.invalidated(Fence(FenceKind.TAG, "t", 1))
+        at.events.invalidated(RangeTombstone(RangeKind.TAG, "t", 1))
         for pattern in ("", "use", "user:25", "elsewhere"):
-            at.events.invalidated(Fence(FenceKind.PREFIX, pattern, 1))
+            at.events.invalidated(RangeTombstone(RangeKind.PREFIX, pattern, 1))
 
     def names(backlog: Backlog) -> list[str]:
         return [event.name for event, _ in told(backlog) if isinstance(event, ChangeEvent)]
@@ -152,7 +152,7 @@ def test_the_shard_tells_nobody_when_nobody_watches(at: Fixture) -> None:
             at.do(Set("a", b"v"))
         at.do(Set("a", b"v"))
     assert at.shard.changes.listeners == []
-    at.events.invalidated(Fence(FenceKind.TAG, "t", 1))
+    at.events.invalidated(RangeTombstone(RangeKind.TAG, "t", 1))
     assert [len(told(backlog)) for backlog in (one, other)] == [2, 1]
 
 

@@ -9,7 +9,7 @@ from cacheservice.node.operations import Change, Delete, GetOutcome, Increment, 
 from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from cacheservice.node.shard.settling import LONG_AGO, MAX_TERMS, ChangeTimes
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.server.config import Settings
 from cacheservice.store import Entry
 from tests.unit.node.leasing import Fixture
@@ -22,8 +22,12 @@ Step = Callable[[Fixture], object]
 CHANGES: dict[str, Step] = {
     "delete": lambda node: node.do(Delete("a")),
     "replicated": lambda node: merging.merge(node.shard, Change("a", node.shard.next_version(), None)),
-    "tag": lambda node: node.shard.fence(Fence(FenceKind.TAG, "t", node.shard.next_version())),
-    "prefix": lambda node: node.shard.fence(Fence(FenceKind.PREFIX, "", node.shard.next_version())),
+    "tag": lambda node: node.shard.add_range_tombstone(
+        RangeTombstone(RangeKind.TAG, "t", node.shard.next_version())
+    ),
+    "prefix": lambda node: node.shard.add_range_tombstone(
+        RangeTombstone(RangeKind.PREFIX, "", node.shard.next_version())
+    ),
     "gap": lambda node: node.shard.settling.term_began(lambda _: True, has_gap=True),
 }
 FILLS: dict[str, Step] = {

@@ -33,8 +33,8 @@ from cacheservice.node.shard.tombstones import (
     MAX_TOMBSTONE_BYTES,
     TOMBSTONE_BYTES,
     TOMBSTONE_MS,
-    Fence,
-    FenceKind,
+    RangeKind,
+    RangeTombstone,
 )
 from cacheservice.store import Entry, Packed, Store, unpack
 from tests.unit.store.entries import entry_with
@@ -337,10 +337,10 @@ def test_what_is_handed_over_comes_in_if_there_is_room_or_it_need_not_ask() -> N
     assert (at.value("c"), at.value("d")) == (None, bytes(5_000))
 
 
-def test_what_a_fence_covers_is_not_taken_in_and_takes_older_entries_with_it(at: Fixture) -> None:
+def test_what_a_range_tombstone_covers_is_not_taken_in_and_takes_older_entries_with_it(at: Fixture) -> None:
     old = at.set("user:1").version
-    assert at.shard.fence(Fence(FenceKind.TAG, "t", old + 10))
-    assert not at.shard.fence(Fence(FenceKind.TAG, "t", old + 10))
+    assert at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "t", old + 10))
+    assert not at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "t", old + 10))
     tagged = Entry(b"w", old + 5, 0, tags=("t",))
     assert merging.merge(at.shard, Change.of("user:1", tagged)) == 0
     assert at.value("user:1") is None
@@ -348,11 +348,11 @@ def test_what_a_fence_covers_is_not_taken_in_and_takes_older_entries_with_it(at:
     assert merging.merge(at.shard, Change.of("user:1", entry_with(tagged, version=old + 11))) == old + 11
 
 
-def test_writes_here_are_above_all_fences(at: Fixture) -> None:
+def test_writes_here_are_above_all_range_tombstones(at: Fixture) -> None:
     ahead = at.clock.wall_ms() + 10 * MAX_AHEAD_MS << LOGICAL_BITS
-    at.shard.fence(Fence(FenceKind.PREFIX, "user:", ahead))
+    at.shard.add_range_tombstone(RangeTombstone(RangeKind.PREFIX, "user:", ahead))
     assert at.set("user:1").version > ahead
-    at.shard.fence(Fence(FenceKind.TAG, "t", ahead + 5))
+    at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "t", ahead + 5))
     assert at.set("other", tags=("t",)).version > ahead + 5
     assert at.shard.too_far_ahead == 2
 
@@ -360,7 +360,7 @@ def test_writes_here_are_above_all_fences(at: Fixture) -> None:
 def test_what_a_clock_beyond_reason_has_written_is_refused(at: Fixture) -> None:
     beyond = at.clock.wall_ms() + 2 * MAX_FOLLOWED_MS << LOGICAL_BITS
     assert merging.merge(at.shard, Change.of("a", Entry(b"v", beyond, 0))) == 0
-    assert not at.shard.fence(Fence(FenceKind.PREFIX, "", beyond))
+    assert not at.shard.add_range_tombstone(RangeTombstone(RangeKind.PREFIX, "", beyond))
     assert at.value("a") is None
     assert at.set("a").version < beyond
 

@@ -8,7 +8,7 @@ from cacheservice.clock import ManualClock
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, Sweeps
-from cacheservice.node.shard.tombstones import Fence, FenceKind
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import Entry, Store, pack
 from cacheservice.store.stats import SEGMENTS_COUNTED
 
@@ -40,8 +40,8 @@ async def test_others_have_their_turn_meanwhile(store: Store, sweeps: Sweeps) ->
             await asyncio.sleep(0)
 
     task = asyncio.create_task(other())
-    assert await sweeps.remove([Fence(FenceKind.TAG, "t1", 1)], lambda _: True) == 10_000
-    assert await sweeps.remove([Fence(FenceKind.PREFIX, "key:", 1)], lambda _: True) == 20_000
+    assert await sweeps.remove([RangeTombstone(RangeKind.TAG, "t1", 1)], lambda _: True) == 10_000
+    assert await sweeps.remove([RangeTombstone(RangeKind.PREFIX, "key:", 1)], lambda _: True) == 20_000
     task.cancel()
     assert turns > 10
     assert len(store) == 0

@@ -24,7 +24,7 @@ from cacheservice.node.operations import (
     Set,
 )
 from cacheservice.node.shard import merging, writing
-from cacheservice.node.shard.tombstones import FENCE_MS, Fence, FenceKind
+from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
 from cacheservice.store import Entry
 from tests.effort import examples
 from tests.unit.node.leasing import LEASE_MS, Fixture
@@ -35,13 +35,15 @@ def at() -> Fixture:
     return Fixture()
 
 
-@pytest.mark.parametrize("kind", [FenceKind.TAG, FenceKind.PREFIX])
-def test_what_was_invalidated_during_a_load_longer_than_fences_last_is_refused(
-    at: Fixture, kind: FenceKind
+@pytest.mark.parametrize("kind", [RangeKind.TAG, RangeKind.PREFIX])
+def test_what_was_invalidated_during_a_load_longer_than_range_tombstones_last_is_refused(
+    at: Fixture, kind: RangeKind
 ) -> None:
     token = at.token()
-    at.shard.fence(Fence(kind, "t" if kind is FenceKind.TAG else "a", at.shard.next_version()))
-    for _ in range(2 * FENCE_MS // LEASE_MS):
+    at.shard.add_range_tombstone(
+        RangeTombstone(kind, "t" if kind is RangeKind.TAG else "a", at.shard.next_version())
+    )
+    for _ in range(2 * RANGE_TOMBSTONE_MS // LEASE_MS):
         at.clock.advance(LEASE_MS)
         at.do(Renew("a", token))
     assert at.set(lease_token=token, tags=("t",)).reason is NotStored.LEASE_VOID
@@ -56,8 +58,8 @@ VOIDING: list[Callable[[Fixture], object]] = [
     lambda at: writing.set_many(at.shard, [("a", b"newer", 0, 0)], with_changes=False),
     lambda at: merging.merge(at.shard, Change("a", at.shard.next_version(), None)),
     lambda at: merging.merge(at.shard, Change.of("a", Entry(b"newer", at.shard.next_version(), 0))),
-    lambda at: at.shard.fence(Fence(FenceKind.TAG, "t", at.shard.next_version())),
-    lambda at: at.shard.fence(Fence(FenceKind.PREFIX, "", at.shard.next_version())),
+    lambda at: at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "t", at.shard.next_version())),
+    lambda at: at.shard.add_range_tombstone(RangeTombstone(RangeKind.PREFIX, "", at.shard.next_version())),
 ]
 
 
@@ -124,19 +126,19 @@ class LoadersBesideModel(RuleBasedStateMachine):
         elif how == "set":
             self.at.set(str(self.origin).encode(), ttl_ms=2_000)
         else:
-            kind, pattern = (FenceKind.TAG, "t") if how == "tag" else (FenceKind.PREFIX, "a")
-            fence = Fence(kind, pattern, shard.next_version())
-            shard.fence(fence)
+            kind, pattern = (RangeKind.TAG, "t") if how == "tag" else (RangeKind.PREFIX, "a")
+            tombstone = RangeTombstone(kind, pattern, shard.next_version())
+            shard.add_range_tombstone(tombstone)
             list(
-                shard.store.invalidate_prefix("a", fence.version)
+                shard.store.invalidate_prefix("a", tombstone.version)
                 if how == "prefix"
-                else shard.store.invalidate_tag(["t"], fence.version)
+                else shard.store.invalidate_tag(["t"], tombstone.version)
             )
             if how == "tag" and shard.holds("a"):
                 # A plain write, without the tag, stays.
                 self.at.do(Delete("a"))
 
-    @rule(ms=st.sampled_from([100, 600, 2_000, LEASE_MS, FENCE_MS]))
+    @rule(ms=st.sampled_from([100, 600, 2_000, LEASE_MS, RANGE_TOMBSTONE_MS]))
     def wait(self, ms: int) -> None:
         self.at.clock.advance(ms)
 

@@ -2,7 +2,7 @@
 
 That takes three steps in one term. All members stop the values that the rows cover from travelling (HOLD).
 Then the entries are removed. Then all members add the rows to their outboxes (SHARE). Without the first step,
-an outdated value could arrive just after the removal, and get a version above the fence.
+an outdated value could arrive just after the removal, and get a version above the range tombstone.
 
 A gradual flush begins a term, in which the last step follows if all its members took part in the first.
 Its entries no longer travel (`may_leave`), and each region begins a flush of its own.
@@ -34,12 +34,12 @@ from cacheservice.node.regions.arrival import is_repetition
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, Members
 from cacheservice.node.regions.outbox.outbox import Outbox
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import FLUSHED_KINDS, Fence, FenceKind, InvalidationResult
+from cacheservice.node.shard.tombstones import FLUSHED_KINDS, InvalidationResult, RangeKind, RangeTombstone
 
 RETRY_MS = 100
 
 
-class RegionFences:
+class RegionInvalidations:
     """Coordinates these steps, for a client or for another region."""
 
     def __init__(
@@ -62,10 +62,10 @@ class RegionFences:
         self._refill = refill
 
     async def invalidate(
-        self, kind: FenceKind, patterns: list[str], deadline: int, over_ms: int
+        self, kind: RangeKind, patterns: list[str], deadline: int, over_ms: int
     ) -> InvalidationResult:
         """Executes a client's invalidation here, and queues it for the other regions."""
-        row_kind, here, removed = PREFIX if kind is FenceKind.PREFIX else TAG, self._outbox.here, 0
+        row_kind, here, removed = PREFIX if kind is RangeKind.PREFIX else TAG, self._outbox.here, 0
         hold, outcome = self._shard.random.getrandbits(62), REFUSED
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             term = self._members.ownership.term
@@ -93,17 +93,17 @@ class RegionFences:
                 raise
         raise NotReady("not all nodes confirmed the invalidation in time", **{INVALIDATION_KEY: outcome})
 
-    def repeat(self, fences: Sequence[Fence]) -> None:
+    def repeat(self, tombstones: Sequence[RangeTombstone]) -> None:
         """Queues invalidations again after a merge: the other side may have sent their values since."""
         outbox = self._outbox
-        for fence in fences:
-            if fence.kind in (FenceKind.TAG, FenceKind.PREFIX, FenceKind.DATABASE_0, FenceKind.VOLATILE_TAG):
-                kind, stamp = PREFIX if fence.kind is FenceKind.PREFIX else TAG, self._shard.next_version()
-                name = DATABASE_0_TAG if fence.kind is FenceKind.DATABASE_0 else fence.pattern
+        for each in tombstones:
+            if each.kind in (RangeKind.TAG, RangeKind.PREFIX, RangeKind.DATABASE_0, RangeKind.VOLATILE_TAG):
+                kind, stamp = PREFIX if each.kind is RangeKind.PREFIX else TAG, self._shard.next_version()
+                name = DATABASE_0_TAG if each.kind is RangeKind.DATABASE_0 else each.pattern
                 outbox.share(outbox.add(Row(kind, name, stamp, stamp, outbox.here), self._clock.now_ms()))
         for flush in self._invalidations.flusher.repeated():
-            if flush.kind in (FenceKind.TAG, FenceKind.PREFIX):
-                kind, stamp = PREFIX if flush.kind is FenceKind.PREFIX else TAG, self._shard.next_version()
+            if flush.kind in (RangeKind.TAG, RangeKind.PREFIX):
+                kind, stamp = PREFIX if flush.kind is RangeKind.PREFIX else TAG, self._shard.next_version()
                 row = Row(kind, flush.pattern, stamp, stamp, outbox.here, over_ms=flush.over_ms)
                 outbox.share(outbox.add(row, self._clock.now_ms()))
 
@@ -136,16 +136,16 @@ class RegionFences:
         return slot is None or not is_repetition(row, slot.row)
 
     async def _remove(self, rows: list[Row], deadline: int) -> None:
-        patterns: dict[tuple[FenceKind, int], list[str]] = {}
+        patterns: dict[tuple[RangeKind, int], list[str]] = {}
         for row in rows:
             if row.kind == TAG:
-                kind = FenceKind.SHARED_DATABASE_0 if row.name == DATABASE_0_TAG else FenceKind.SHARED_TAG
+                kind = RangeKind.SHARED_DATABASE_0 if row.name == DATABASE_0_TAG else RangeKind.SHARED_TAG
                 patterns.setdefault((kind, row.over_ms if kind in FLUSHED_KINDS else 0), []).append(row.name)
             elif row.kind == PREFIX and self._shard.namespaces.region_modes(row.name):
-                kind = FenceKind.PREFIX if ":" in row.name else FenceKind.SHARED_PREFIX
+                kind = RangeKind.PREFIX if ":" in row.name else RangeKind.SHARED_PREFIX
                 patterns.setdefault((kind, row.over_ms), []).append(row.name)
 
-        async def remove(kind: FenceKind, over_ms: int, names: list[str]) -> None:
+        async def remove(kind: RangeKind, over_ms: int, names: list[str]) -> None:
             try:
                 await self._invalidations.invalidate_here(kind, names, self._left_ms(deadline), over_ms)
             except ResourceExhausted:  # Waiting for other flushes to end would hold up all later rows.
