@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.agreement import LEASE_MS, Agreement, VoteStorage
+from cacheservice.node.cluster.agreement import READ_LEASE_MS, Agreement, VoteStorage
 from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED, Configuration, Progress
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import ClusterView, Peers
@@ -359,7 +359,7 @@ class Node:
 
     def _unconfirmed_ms(self) -> int:
         """Returns the time since another member confirmed this node's term; 0 if this node is no member."""
-        confirmed_at = self.ownership.lease_until - LEASE_MS
+        confirmed_at = self.ownership.read_lease_until - READ_LEASE_MS
         return min(max(0, self.now_ms() - confirmed_at), MAX_UNCONFIRMED_MS) if self.ownership.joined else 0
 
     def _suspect(self, node_id: str) -> None:

@@ -89,7 +89,7 @@ class Router:
     def next_node(
         self, budget: RequestBudget, operation: Operation, unreachable: frozenset[str]
     ) -> str | None:
-        """Returns the node to try next, or None if the operation must wait for the next term or lease."""
+        """Returns the node to try next, or None if the operation must wait for a term or a read lease."""
         ownership = self._ownership
         holders = ownership.holders(operation.key)
         if isinstance(operation, Get) and operation.nearest and not operation.lease:

@@ -47,7 +47,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         ownership.configuration,
         starting,
         is_member=ownership.joined > 0,
-        has_lease=ownership.is_serving(),
+        has_read_lease=ownership.is_serving(),
         has_quorum=agreement.has_quorum,
         patience_left_ms=agreement.patience_left_ms(),
         min_members=ownership.min_members,

@@ -53,7 +53,7 @@ _log = logging.getLogger(__name__)
 
 HEARTBEAT_MS = 250
 """Interval at which a node pings one member, in turn, and all nodes that it could not reach."""
-LEASE_MS = 1_000
+READ_LEASE_MS = 1_000
 """How long a member serves after another has confirmed its term. It bounds the age of a default read."""
 STALL_MS = 100
 """Delay of a timer from which a node takes it that its own process has stood still."""
@@ -214,7 +214,7 @@ class Agreement:
     def retire(self) -> None:
         """Stops serving and proposing for good, because another process has taken over the node's id."""
         self._has_retired = True
-        self._ownership.lease_until = 0
+        self._ownership.read_lease_until = 0
 
     def waits_to_leave(self) -> bool:
         """Whether this node is stopping, but no handoff of its keys has begun."""
@@ -227,7 +227,7 @@ class Agreement:
         return max(0, self._clients_seen[0] + PATIENCE_MS - self._clock.now_ms())
 
     async def changed(self, timeout_ms: int) -> None:
-        """Waits, for a client's request, until a term begins, the lease is renewed or a proposal fails."""
+        """Lets a client's request wait until a term begins, the read lease is renewed or a proposal fails."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1_000):
                 await self._changed.wait()
@@ -266,7 +266,7 @@ class Agreement:
             self._vote = self._vote._replace(promised=message.ballot)
             self._participants = message.participants
             self._promised_at = self._clock.now_ms()
-            self._ownership.lease_until = 0
+            self._ownership.read_lease_until = 0
             await self._save()
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._timeout_ms / 2_000):
@@ -278,7 +278,7 @@ class Agreement:
                 await self._save()
         elif sender in self.unreachable or message.term > self._ownership.term:
             if message.term > self._ownership.term and sender in self._ownership.configuration.members:
-                self._ownership.lease_until = 0
+                self._ownership.read_lease_until = 0
             self._ping(sender)
         if message.is_poll and self._ownership.joined and sender in self._ownership.configuration.members:
             self._polled_at = self._clock.now_ms()
@@ -371,8 +371,8 @@ class Agreement:
             self.recovered = self.recovered._replace(has_journal_gap=False)  # The term has recorded it.
         if joined and not configuration.volatile.is_minority:
             self.silent_seeds, self._has_met_seeds, self._has_had_majority = [], True, True
-        ownership.lease_until = 0
-        self._renew_lease(_INFINITE_MS if len(configuration.members) == 1 else self._promised_at)
+        ownership.read_lease_until = 0
+        self._renew_read_lease(_INFINITE_MS if len(configuration.members) == 1 else self._promised_at)
         _log_change(before, configuration)
         self._replication.term_began(before, is_unbroken=is_unbroken)
         if joined:
@@ -383,11 +383,11 @@ class Agreement:
         if before.may_be_split and not configuration.may_be_split:
             self._needs_review.set()  # Strict namespaces may begin now.
 
-    def _renew_lease(self, confirmed_at: int) -> None:
+    def _renew_read_lease(self, confirmed_at: int) -> None:
         ownership = self._ownership
         if ownership.joined and self._vote.promised == ownership.term and not self._has_retired:
             had_expired = not ownership.is_serving()
-            ownership.lease_until = max(ownership.lease_until, confirmed_at + LEASE_MS)
+            ownership.read_lease_until = max(ownership.read_lease_until, confirmed_at + READ_LEASE_MS)
             if ownership.is_serving():
                 self.has_quorum = True
                 if had_expired:
@@ -557,7 +557,8 @@ class Agreement:
             return None
         self._responded_at[node_id] = max(sent_at, self._responded_at.get(node_id, 0))
         if self.unreachable.pop(node_id, None) is None and message.step is Step.PING:
-            self._round_trip_ms += (min(self._clock.now_ms() - sent_at, LEASE_MS) - self._round_trip_ms) // 8
+            took_ms = min(self._clock.now_ms() - sent_at, READ_LEASE_MS)
+            self._round_trip_ms += (took_ms - self._round_trip_ms) // 8
         self._compare_settings(node_id, status)
         if status.vote.accepted.term == known.term:
             status = replace(status, vote=status.vote._replace(accepted=known))
@@ -592,7 +593,7 @@ class Agreement:
                 self._adopt(theirs)
         members = self._ownership.configuration.members
         if self._is_in_term(node_id, status) and members.isdisjoint(self.unreachable):
-            self._renew_lease(sent_at)
+            self._renew_read_lease(sent_at)
 
     def _is_in_term(self, node_id: str, status: Status) -> bool:
         """Whether the node is a member that has promised no other term than this node's."""

@@ -98,7 +98,7 @@ class Facts:
     starting: str | None = None
     """What a starting node waits for, perhaps with the remedy as further sentences; None after its start."""
     is_member: bool = True
-    has_lease: bool = True
+    has_read_lease: bool = True
     has_quorum: bool = True
     patience_left_ms: int | None = None
     min_members: int = 0
@@ -159,7 +159,7 @@ def _outage(facts: Facts, guarantee: Guarantee) -> Outage | None:
     current = facts.configuration
     # A node that is no member forwards requests, for which one member is enough.
     others = current.members - facts.unreachable - {facts.node_id}
-    can_route = facts.has_lease if facts.is_member else bool(others)
+    can_route = facts.has_read_lease if facts.is_member else bool(others)
     reachable = {each.node_id for each in facts.view.ring.members} - facts.unreachable
     if facts.has_too_few_members or (not can_route and len(reachable) < facts.min_members):
         return Outage(Served.NONE, _too_few_members(facts, reachable))

@@ -165,7 +165,7 @@ class Ownership:
         """The term since which this node has been a member; 0 if it is none."""
         self.served_under = Configuration()
         """The last configuration with this node as a member. It advances after `Replication.term_began`."""
-        self.lease_until = 0
+        self.read_lease_until = 0
         """The `Clock.now_ms` until which this node may serve without a heartbeat; 0 between terms."""
         self.stale_below = 0
         """Entries below this version may have missed writes, unless this node is in sync for their keys."""
@@ -292,14 +292,14 @@ class Ownership:
 
     def is_serving(self) -> bool:
         """Whether this node is a member, and has recently heard that its term is the current one."""
-        return self._clock.now_ms() < self.lease_until
+        return self._clock.now_ms() < self.read_lease_until
 
     def is_cluster_stopping(self) -> bool:
         """Whether all nodes that this one knows of have left the ring."""
         return self.joined > 0 and not self._peers.view.ring.members
 
     def may_serve(self, keys: Collection[str]) -> bool:
-        """Whether this node is the primary of all the keys, and holds its lease. Calls `drop_stale`."""
+        """Whether this node is the primary of all the keys, and has a read lease. Calls `drop_stale`."""
         if not self.is_serving():
             return False
         if self.is_stable:
@@ -327,8 +327,8 @@ class Ownership:
                 if is_orphan and 0 < self._shard.version(key) < self.stale_below:
                     self._shard.discard(key)
 
-    def no_lease(self) -> CacheServiceError:
-        """Returns the error for a request that this node cannot serve or route while it has no lease."""
+    def no_read_lease(self) -> CacheServiceError:
+        """Returns the error for a request that this node cannot serve or route without a read lease."""
         if self.has_too_few_members:
             return self._too_few_members()
         return NotReady(f"no majority: {self._node_id} cannot reach most of the cluster{_STATUS}")

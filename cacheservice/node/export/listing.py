@@ -33,14 +33,14 @@ class Listing:
         self._agreement = agreement
 
     async def configuration(self, deadline: int) -> Configuration:
-        """Returns the current configuration. Raises NotReady if this node has no lease by `deadline`.
+        """Returns the current configuration. Raises NotReady if this node has no read lease by `deadline`.
 
         An excluded node that reaches all members needs none: they list the entries under their own leases.
         """
         while not (self._ownership.is_serving() or self._can_forward()):
             may_serve_soon = self._ownership.joined or not self._ownership.term
             if not (may_serve_soon and await self.wait(deadline)):
-                raise self._ownership.no_lease()
+                raise self._ownership.no_read_lease()
         return self._ownership.configuration
 
     def _can_forward(self) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.agreement import LEASE_MS
+from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.cluster.configuration import Configuration
 
 LASTING_MS = 60_000
@@ -22,7 +22,7 @@ class Authority:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._split_at: int | None = None
-        self._old_leases_end = 0
+        self._old_read_leases_end = 0
 
     def term_began(self, before: Configuration, current: Configuration) -> None:
         if not current.may_be_split:
@@ -30,7 +30,7 @@ class Authority:
         elif self._split_at is None:
             self._split_at = self._clock.now_ms()
         if any(node_id in before.volatile.ranks for node_id in before.members - current.members):
-            self._old_leases_end = self._clock.now_ms() + LEASE_MS
+            self._old_read_leases_end = self._clock.now_ms() + READ_LEASE_MS
 
     def may_send_values(self) -> bool:
         """False while another side of a partition is likely to have changes that this one lacks.
@@ -41,5 +41,5 @@ class Authority:
 
     async def outwait_deposed(self) -> None:
         """Waits until no deposed primary can read a value. Call it before a row is sent or acknowledged."""
-        if (left_ms := self._old_leases_end - self._clock.now_ms()) > 0:
+        if (left_ms := self._old_read_leases_end - self._clock.now_ms()) > 0:
             await asyncio.sleep(left_ms / 1_000)

@@ -197,7 +197,7 @@ class OutboxReplication:
             outbox.share(slot)
 
     def _wake_senders(self) -> None:
-        """This node may have regained its lease or become the leader, or the cluster may be stopping."""
+        """This node may have regained its read lease or become the leader, or the cluster may be stopping."""
         for peer in self._outbox.peers:
             for queue in (peer.keys, peer.others):
                 if queue.slots:

@@ -43,8 +43,8 @@ class Sender:
     ) -> None:
         """`on_compared` is called with the region's name when it has acknowledged a gap.
 
-        While the cluster `is_stopping`, no node can take over, and none can count on its lease. Each then
-        sends its rows without values, which is safe whatever it has missed.
+        While the cluster `is_stopping`, no node can take over, and none can count on its read lease. Each
+        then sends its rows without values, which is safe whatever it has missed.
         """
         self._shard = shard
         self._clock = clock

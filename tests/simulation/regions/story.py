@@ -9,7 +9,7 @@ from itertools import permutations
 from random import Random
 from typing import Any
 
-from cacheservice.node.cluster.agreement import LEASE_MS
+from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.region_rows import GAP
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
@@ -190,7 +190,7 @@ class Story:
         """A node stands still with values in its queue. It wakes up deposed, but before its lease ends."""
         workload, here = self._workload, self._victim.name
         keys = [key for key in KEYS if key.startswith(COPY)]
-        for region in self.regions.values():  # All must happen within the lease.
+        for region in self.regions.values():  # All must happen within the read lease.
             region.network.max_delay_ms = 1
             for link in region.links.values():
                 link.delay = 0.002
@@ -300,7 +300,7 @@ class Story:
         region = self._victim
         host, *others = self._random.sample(list(region.nodes.values()), len(region.nodes))
         for each in [host, *others] if len(others) == 1 else [host]:  # Of two, either may depose the other.
-            self._excused_until[each] = now() + LEASE_MS / 1_000
+            self._excused_until[each] = now() + READ_LEASE_MS / 1_000
         if cut:
             region.note(f"{host.node_id} is cut off for {cut} s")
             region.network.part([host.address], [other.address for other in others])

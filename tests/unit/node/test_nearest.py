@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.agreement import LEASE_MS
+from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Result, Set
 from cacheservice.node.shard import writing
@@ -104,7 +104,7 @@ async def test_a_replica_that_is_behind_the_caller_asks_the_primary(cluster: Clu
 async def test_an_excluded_replica_serves_nothing_until_it_has_caught_up(cluster: Cluster) -> None:
     await cluster.exclude("n2")
     await cluster.write("n1", KEY, b"w")
-    await asyncio.sleep(LEASE_MS / 1_000)
+    await asyncio.sleep(READ_LEASE_MS / 1_000)
     assert isinstance(await cluster.one("n2", Get(KEY, nearest=True)), NotReady)
     await cluster.heal()
     found = await cluster.read("n2", KEY, nearest=True)

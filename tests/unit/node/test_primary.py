@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import FailedPrecondition, NotReady, OutcomeUnknown, TooFewMembers
-from cacheservice.node.cluster.agreement import LEASE_MS
+from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.operations import Delete, Get, Increment, RateLimit, Set
 from tests.unit.node.cluster import Cluster, key_owned_by
@@ -43,7 +43,7 @@ async def test_a_deposed_primary_reports_no_error_about_its_old_value(cluster: C
 
 async def test_a_lone_node_needs_no_heartbeats() -> None:
     alone = await Cluster().start("n1")
-    await asyncio.sleep(3 * LEASE_MS / 1_000)
+    await asyncio.sleep(3 * READ_LEASE_MS / 1_000)
     assert (await alone.write("n1", KEY, b"v")).stored
 
 

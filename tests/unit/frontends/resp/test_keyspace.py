@@ -77,7 +77,7 @@ async def test_a_scan_waits_until_its_node_has_rejoined(
     node = cluster.servers["n1"]._node
 
     async def refuse(*_: int) -> None:
-        raise node.ownership.no_lease()
+        raise node.ownership.no_read_lease()
 
     async def rejoin(_deadline: int) -> bool:
         exclusion.undo()
