@@ -101,7 +101,7 @@ class Recovery:
         members = {member.node_id: member for member in self._members() if member.is_reachable}
         survey = Survey(await self._node.agreement.statuses(members))
         statuses, latest = survey.statuses, survey.latest()
-        entered = [node_id for node_id, status in statuses.items() if status.place is not None]
+        entered = [node_id for node_id, status in statuses.items() if status.ring_member is not None]
         serving = [each for each in entered if latest.joined(each, statuses[each].process)]
         if serving and not self._is_expected(latest):
             self.stage, self.node_ids = Stage.RUNNING, serving

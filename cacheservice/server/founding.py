@@ -39,7 +39,7 @@ async def reason_to_wait(settings: Settings, node: Node, gossip: Gossip, *, is_p
             "nodes and start them with their volumes of it. To keep theirs, move this folder out of data_dir "
             f"({_FOLDER_DOCS})"
         )
-    is_running = any(status.vote.accepted.term and status.place for status in statuses.values())
+    is_running = any(status.vote.accepted.term and status.ring_member for status in statuses.values())
     # Nodes that share data_dir have locked their folders by the time they respond.
     unused = "" if is_running or node.agreement.vote.accepted.term else await _unused_folders(settings)
     own = statuses[node.node_id]

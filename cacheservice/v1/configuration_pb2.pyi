@@ -19,7 +19,7 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
-class RingPlace(_message.Message):
+class RingMember(_message.Message):
     """A node in a ring, with the attributes of its Member."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -58,7 +58,7 @@ class RingPlace(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RingPlace: _TypeAlias = RingPlace  # noqa: Y015
+Global___RingMember: _TypeAlias = RingMember  # noqa: Y015
 
 @_typing.final
 class MemberRecord(_message.Message):
@@ -240,7 +240,7 @@ class Placement(_message.Message):
         """The members in `term`."""
 
     @_builtins.property
-    def ring(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingPlace]:
+    def ring(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingMember]:
         """The ring of the last completed handoff."""
 
     @_builtins.property
@@ -267,7 +267,7 @@ class Placement(_message.Message):
         forks: _abc.Iterable[_builtins.int] | None = ...,
         voters: _abc.Iterable[Global___Voters] | None = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
-        ring: _abc.Iterable[Global___RingPlace] | None = ...,
+        ring: _abc.Iterable[Global___RingMember] | None = ...,
         copies: _builtins.int = ...,
         disks: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         ranks: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
@@ -434,7 +434,7 @@ class Configuration(_message.Message):
         """The members, and the excluded nodes for which they keep hints."""
 
     @_builtins.property
-    def target(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingPlace]:
+    def target(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingMember]:
         """The ring by which the entries should be placed."""
 
     @_builtins.property
@@ -455,7 +455,7 @@ class Configuration(_message.Message):
         term: _builtins.int = ...,
         first_version: _builtins.int = ...,
         records: _abc.Mapping[_builtins.str, Global___MemberRecord] | None = ...,
-        target: _abc.Iterable[Global___RingPlace] | None = ...,
+        target: _abc.Iterable[Global___RingMember] | None = ...,
         placements: _abc.Mapping[_builtins.int, Global___Placement] | None = ...,
         handoff: _builtins.int = ...,
         is_moving: _builtins.bool = ...,
@@ -548,7 +548,7 @@ class NodeStatus(_message.Message):
 
     PROCESS_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
-    PLACE_FIELD_NUMBER: _builtins.int
+    RING_MEMBER_FIELD_NUMBER: _builtins.int
     IS_LEAVING_FIELD_NUMBER: _builtins.int
     GUARANTEES_FIELD_NUMBER: _builtins.int
     VOTE_FIELD_NUMBER: _builtins.int
@@ -606,8 +606,8 @@ class NodeStatus(_message.Message):
     has_failing_disk: _builtins.bool
     """True if it asks to be excluded: its journal fails, and it has no writes left to offer."""
     @_builtins.property
-    def place(self) -> Global___RingPlace:
-        """The place that it asks for; absent while it starts or leaves."""
+    def ring_member(self) -> Global___RingMember:
+        """How it asks to be in the ring; absent while it starts or leaves."""
 
     @_builtins.property
     def guarantees(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -642,7 +642,7 @@ class NodeStatus(_message.Message):
         *,
         process: _builtins.int = ...,
         disk: _builtins.int = ...,
-        place: Global___RingPlace | None = ...,
+        ring_member: Global___RingMember | None = ...,
         is_leaving: _builtins.bool = ...,
         guarantees: _abc.Iterable[_builtins.int] | None = ...,
         vote: Global___Vote | None = ...,
@@ -666,9 +666,9 @@ class NodeStatus(_message.Message):
         unsent_to: _abc.Iterable[_builtins.str] | None = ...,
         accused: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place", "vote", b"vote"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "flushes", b"flushes", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "place", b"place", "process", b"process", "restored", b"restored", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "flushes", b"flushes", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "process", b"process", "restored", b"restored", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -218,7 +218,10 @@ class Agreement:
 
     def waits_to_leave(self) -> bool:
         """Whether this node is stopping, but no handoff of its keys has begun."""
-        return self._place() is None and self._place_in(self._ownership.configuration.target) is not None
+        return (
+            self._ring_member() is None
+            and self._ring_member_in(self._ownership.configuration.target) is not None
+        )
 
     def patience_left_ms(self) -> int | None:
         """Returns the time until this node serves without a majority; None while no client waits for that."""
@@ -288,15 +291,15 @@ class Agreement:
         return self._status(message.term)
 
     def _status(self, known_term: int) -> Status:
-        vote, place = self._vote, self._place()
+        vote, ring_member = self._vote, self._ring_member()
         floor = vote.accepted.first_version
         if vote.accepted.term == known_term:
             vote = vote._replace(accepted=Configuration(known_term))
         return Status(
             self.process,
             self.disk,
-            place,
-            place is None and self._takes_part(),
+            ring_member,
+            ring_member is None and self._takes_part(),
             self._shard.namespaces.guarantees,
             vote,
             self._is_vote_saved,
@@ -321,11 +324,11 @@ class Agreement:
     def _takes_part(self) -> bool:
         return self._node_id in self._peers.view.active and not self._has_retired
 
-    def _place(self) -> RingMember | None:
-        return self._place_in(() if self._has_retired else self._peers.view.ring.members)
+    def _ring_member(self) -> RingMember | None:
+        return self._ring_member_in(() if self._has_retired else self._peers.view.ring.members)
 
-    def _place_in(self, ring: Iterable[RingMember]) -> RingMember | None:
-        return next((place for place in ring if place.node_id == self._node_id), None)
+    def _ring_member_in(self, ring: Iterable[RingMember]) -> RingMember | None:
+        return next((each for each in ring if each.node_id == self._node_id), None)
 
     async def _save(self) -> None:
         """Saves the vote. No node serves meanwhile, so it does not wait behind a save that is overdue.
@@ -603,9 +606,9 @@ class Agreement:
     # The proposer.
 
     def _is_change_due(self) -> bool:
-        current, place = self._ownership.configuration, self._place()
+        current, ring_member = self._ownership.configuration, self._ring_member()
         if not self._ownership.joined:
-            return place is not None or self._node_id in current.records
+            return ring_member is not None or self._node_id in current.records
         progress = self._replication.progress()
         has_finished = current.is_lagging or (current.is_moving and progress.handed_off == current.handoff)
         return (
@@ -614,7 +617,7 @@ class Agreement:
             or (self._has_met_seeds and not current.volatile.majority_term)
             or not progress.unsent_to <= current.unsent_to
             or not all(flush.version for flush in progress.flushes)
-            or place != self._place_in(current.target)
+            or ring_member != self._ring_member_in(current.target)
             or not current.members.isdisjoint(self.unreachable)
             or not current.members.isdisjoint(self.lateness.accused)
             or not current.members.isdisjoint(self._peers.view.left)
@@ -721,7 +724,9 @@ class Agreement:
         elif all(status.is_new for status in statuses.values()):
             await self._check_seeds(statuses, Survey(statuses).latest())
         closed = {each for each, is_closed in self.unreachable.items() if is_closed}
-        starting = {each for each, status in statuses.items() if not (status.place or status.is_leaving)}
+        starting = {
+            each for each, status in statuses.items() if not (status.ring_member or status.is_leaving)
+        }
         ended = Survey(statuses).ended() - statuses.keys()
         alive = self._peers.view.active.union(statuses) - closed - ended - starting
         # A firewall can feign a closed port, and a proxy the end of a lifeline, so it takes both.
@@ -749,13 +754,13 @@ class Agreement:
         if unasked := self._peers.view.starting - statuses.keys() - self.unreachable.keys():
             statuses |= await self.statuses(unasked)
         if not knows_cluster(statuses):
-            starting = {each for each, status in statuses.items() if not status.place}
+            starting = {each for each, status in statuses.items() if not status.ring_member}
             is_durable = any(map(needs_all_seeds, statuses.values()))
             participants = choose_participants(Survey(statuses), self._node_id)
             met = participants | (starting - set(self.initial_pods if is_durable else ()))
             await self._check_seeds(met, Configuration())
             if is_durable and self.silent_seeds:
-                statuses |= {each: replace(status, place=None) for each, status in statuses.items()}
+                statuses |= {each: replace(status, ring_member=None) for each, status in statuses.items()}
 
     async def _propose(self, survey: Survey, participants: frozenset[str], ballot: int) -> bool:
         """Runs both phases. Each needs all participants, because they will hold each other's writes."""

@@ -258,8 +258,8 @@ class Configuration:
         return record.joined if record is not None and record.process == process else 0
 
     def is_in_target(self, node_id: str) -> bool:
-        """Whether a node has a place in the target ring. A node that drains has none."""
-        return any(place.node_id == node_id for place in self.target)
+        """Whether a node is in the target ring. A node that drains is not."""
+        return any(each.node_id == node_id for each in self.target)
 
     def keeps_members_of(self, before: Configuration) -> bool:
         """Whether all members of an earlier configuration are members now, and none has restarted."""
@@ -383,8 +383,8 @@ class Status:
 
     process: int
     disk: int
-    place: RingMember | None = None
-    """The place in the ring that the node asks for; None while it starts or leaves."""
+    ring_member: RingMember | None = None
+    """How the node asks to be in the ring; None while it starts or leaves."""
     is_leaving: bool = False
     guarantees: frozenset[Guarantee] = frozenset()
     """The guarantees of the node's namespaces."""

@@ -54,7 +54,7 @@ def foreign_nodes(node_id: str, statuses: Mapping[str, Status]) -> list[str]:
     """
     own = statuses[node_id].vote
     foreign = sorted(each for each, status in statuses.items() if _are_in_conflict(own, status.vote))
-    running = {each for each, status in statuses.items() if status.place and status.vote.accepted.term}
+    running = {each for each, status in statuses.items() if status.ring_member and status.vote.accepted.term}
     return foreign if running.issubset(foreign) else []
 
 

@@ -154,7 +154,7 @@ def choose_participants(survey: Survey, proposer: str = "") -> frozenset[str]:
     chosen = {
         node_id
         for node_id, status in statuses.items()
-        if status.place is not None or (status.is_leaving and node_id in latest.records)
+        if status.ring_member is not None or (status.is_leaving and node_id in latest.records)
     }
     while cuts := [(one, other) for one in chosen for other in statuses[one].unreachable & chosen]:
         counts = Counter(node_id for cut in cuts for node_id in cut)
@@ -240,9 +240,11 @@ class _Succession:
             if node_id in last.records and last.records[node_id].process == status.process
         }
         """The participants that have not restarted since the last configuration."""
-        self._is_cold = all(self._present[node_id].place is None for node_id in self._running)
+        self._is_cold = all(self._present[node_id].ring_member is None for node_id in self._running)
         """Whether the whole cluster is restarting, so that snapshots are the best copies there are."""
-        self._failing = survey.failing_minority([each for each in participants if self._present[each].place])
+        self._failing = survey.failing_minority(
+            [each for each in participants if self._present[each].ring_member]
+        )
         """Participants whose disks fail. They leave the ring, and are left out once their keys have moved."""
 
     def configuration(self) -> Configuration | None:
@@ -315,7 +317,7 @@ class _Succession:
     def _is_about_to_enter(self, node_id: str) -> bool:
         """Whether a restarted node has restored its files, and is about to enter the ring."""
         status = self._survey.statuses.get(node_id)
-        if status is None or status.place or status.is_leaving:
+        if status is None or status.ring_member or status.is_leaving:
             return False
         return status.restored > 0 and status.process != self._last.records[node_id].process
 
@@ -344,9 +346,7 @@ class _Succession:
         is_moving = len(target) > 1 and any(each.restored for each in self._present.values())
         if is_moving:
             # Copied files may differ, so only one owner of each key is in sync. The others offer theirs.
-            order = sorted(
-                (place.node_id for place in target), key=lambda each: -self._present[each].restored
-            )
+            order = sorted((each.node_id for each in target), key=lambda each: -self._present[each].restored)
             ranks = {node_id: rank for rank, node_id in enumerate(order)}
             placements = {
                 each: replace(placed, ranks=ranks, ranks_after_hints=ranks)
@@ -365,7 +365,7 @@ class _Succession:
         """
         used = {Guarantee.VOLATILE}.union(*(each.guarantees for each in self._survey.statuses.values()))
         has_begun = any(Guarantee.STRICT in each.placements for each in self._survey.accepted())
-        present = shared_ring(tuple(place for place in ring if place.node_id in self._present))
+        present = shared_ring(tuple(each for each in ring if each.node_id in self._present))
         last = self._last
         is_complete = last.has_all_quorums and not (
             last.may_be_split if last.term else self._survey.lacks_seeds
@@ -493,11 +493,13 @@ class _Succession:
         return dict(sorted(records.items()))
 
     def _target(self, records: Mapping[str, MemberRecord]) -> tuple[RingMember, ...]:
-        """Returns the places that the participants ask for. Excluded nodes keep theirs."""
+        """Returns the ring that the participants ask for. Excluded nodes stay in it."""
         excluded = records.keys() - self._present.keys()
-        places = [status.place for status in self._present.values() if status.place is not None]
-        places = [place for place in places if place.node_id not in self._failing]
-        return tuple(sorted(places + [place for place in self._last.target if place.node_id in excluded]))
+        ring_members = [
+            status.ring_member for status in self._present.values() if status.ring_member is not None
+        ]
+        ring_members = [each for each in ring_members if each.node_id not in self._failing]
+        return tuple(sorted(ring_members + [each for each in self._last.target if each.node_id in excluded]))
 
     def _has_entries(
         self, guarantee: Guarantee, node_id: str, disk: int, records: Mapping[str, MemberRecord]
@@ -702,7 +704,7 @@ def _placed_by(
     ring: tuple[RingMember, ...], guarantee: Guarantee, placed: Placement, records: Mapping[str, MemberRecord]
 ) -> Placement:
     """Returns the placement in which all owners in `ring` are up to date."""
-    ranks = {place.node_id: 0 for place in ring}
+    ranks = {each.node_id: 0 for each in ring}
     disks = {node_id: records[node_id].disk for node_id in ranks}
     copies = copies_in(shared_ring(ring), guarantee)
     holders = frozenset(() if guarantee is Guarantee.VOLATILE else disks.items())

@@ -55,7 +55,7 @@ def status_to_proto(status: Status) -> pb.NodeStatus:
     return pb.NodeStatus(
         process=status.process,
         disk=status.disk,
-        place=None if status.place is None else _place_to_proto(status.place),
+        ring_member=None if status.ring_member is None else _ring_member_to_proto(status.ring_member),
         is_leaving=status.is_leaving,
         guarantees=sorted(status.guarantees),
         vote=vote_to_proto(status.vote),
@@ -80,7 +80,7 @@ def status_from_proto(status: pb.NodeStatus, known_term: int) -> Status:
     return Status(
         status.process,
         status.disk,
-        _ring([status.place])[0] if status.HasField("place") else None,
+        _ring([status.ring_member])[0] if status.HasField("ring_member") else None,
         status.is_leaving,
         frozenset(each for each in Guarantee if each in status.guarantees),
         vote_from_proto(status.vote, known_term),
@@ -141,7 +141,7 @@ def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
         records={
             node_id: pb.MemberRecord(**record._asdict()) for node_id, record in configuration.records.items()
         },
-        target=map(_place_to_proto, configuration.target),
+        target=map(_ring_member_to_proto, configuration.target),
         placements={
             int(each): _placement_to_proto(placed) for each, placed in configuration.placements.items()
         },
@@ -194,7 +194,7 @@ def _placement_to_proto(placement: Placement) -> pb.Placement:
         forks=placement.forks,
         voters=[pb.Voters(disks=dict(voters)) for voters in placement.voters],
         members=sorted(placement.members),
-        ring=map(_place_to_proto, placement.ring),
+        ring=map(_ring_member_to_proto, placement.ring),
         copies=placement.copies,
         disks=placement.disks,
         ranks=placement.ranks,
@@ -206,7 +206,7 @@ def _placement_to_proto(placement: Placement) -> pb.Placement:
 
 
 def _placement(message: pb.Placement) -> Placement:
-    node_ids = {place.node_id for place in message.ring}
+    node_ids = {each.node_id for each in message.ring}
     is_ranked = set(message.disks) <= node_ids == set(message.ranks) == set(message.ranks_after_hints)
     if not (is_ranked and message.copies and message.voters and 0 < len(message.forks) <= MAX_FORKS):
         bound = f"complete: copies, voters, 1 to {MAX_FORKS} forks, and ranks for the nodes of the ring"
@@ -228,11 +228,11 @@ def _placement(message: pb.Placement) -> Placement:
     )
 
 
-def _place_to_proto(place: RingMember) -> pb.RingPlace:
-    return pb.RingPlace(**asdict(place))
+def _ring_member_to_proto(ring_member: RingMember) -> pb.RingMember:
+    return pb.RingMember(**asdict(ring_member))
 
 
-def _ring(places: Iterable[pb.RingPlace]) -> tuple[RingMember, ...]:
+def _ring(ring_members: Iterable[pb.RingMember]) -> tuple[RingMember, ...]:
     ring = {
         each.node_id: RingMember(
             each.node_id,
@@ -242,9 +242,9 @@ def _ring(places: Iterable[pb.RingPlace]) -> tuple[RingMember, ...]:
             each.virtual_nodes,
             each.replication_factor,
         )
-        for each in places
+        for each in ring_members
     }
-    tokens = [place.weight * place.virtual_nodes for place in ring.values()]
+    tokens = [each.weight * each.virtual_nodes for each in ring.values()]
     if not (tokens and all(tokens) and sum(tokens) <= MAX_TOKENS):
         raise InvalidArgument.of(
             "ring", f"1 to {MAX_TOKENS} virtual nodes, some for each node", str(sum(tokens))

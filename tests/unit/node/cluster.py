@@ -64,7 +64,7 @@ class Cluster:
         self.requests: list[Request] = []
         self.reported: list[str] = []
         """The peers whose failures were reported to gossip."""
-        self._places = {place.node_id: place for place in ring.members}
+        self._ring_members = {each.node_id: each for each in ring.members}
         self._namespaces, self._max_bytes, self._config = namespaces, max_bytes, config
         self._processes = count(1)
         self._started: set[str] = set()
@@ -72,7 +72,7 @@ class Cluster:
 
     async def start(self, *names: str) -> Self:
         """Founds the cluster with the named nodes of the ring, or with all."""
-        for name in names or self._places:
+        for name in names or self._ring_members:
             self.add(name)
         await self.settle()
         return self
@@ -113,7 +113,7 @@ class Cluster:
         """Tells each node that the nodes it can reach are alive, and that all others are dead."""
         for name, node in self.nodes.items():
             alive = [other for other in sorted(self.nodes) if self.links(name, other)]
-            ring = shared_ring(tuple(self._places[other] for other in alive if other not in leaving))
+            ring = shared_ring(tuple(self._ring_members[other] for other in alive if other not in leaving))
             node.set_view(
                 ClusterView(ring, dead=frozenset(self._started.difference(alive)), active=frozenset(alive))
             )

@@ -142,7 +142,7 @@ async def test_on_one_host_there_is_one_copy() -> None:
 async def test_requests_follow_the_configuration_while_gossip_disagrees() -> None:
     cluster = await Cluster().start("n1", "n2")
     for name, node in cluster.nodes.items():
-        alone = Ring(place for place in RING.members if place.node_id == name)
+        alone = Ring(each for each in RING.members if each.node_id == name)
         node.set_view(ClusterView(alone, active=frozenset({name})))
     for name in cluster.nodes:
         await cluster.one(name, Increment("a"))

@@ -150,7 +150,7 @@ def test_which_clusters_keep_a_node_out(later: str, is_committed: bool, starting
     nodes = Nodes("ab")
     other = nodes.elect(later)
     nodes.update(later, vote=Vote(other.term, other, is_committed))
-    nodes.update(starting, place=None)
+    nodes.update(starting, ring_member=None)
     assert foreign_nodes("a", nodes.statuses) == list(foreign)
 
 
@@ -211,7 +211,7 @@ def test_the_majority_wins_over_a_fork_with_a_later_term() -> None:
 
 def test_a_minority_waits_for_a_voter_that_may_have_seen_another_one_stop() -> None:
     nodes = Nodes("abc")
-    nodes.update("b", process=1, place=None)
+    nodes.update("b", process=1, ring_member=None)
     survey = Survey({name: nodes.statuses[name] for name in "ab"}, stopped=frozenset("b"))
     assert successor(survey, frozenset("a"), 9) is None
     for patient in replace(survey, stopped=frozenset("bc")), replace(survey, is_needed=True):
@@ -252,7 +252,7 @@ def test_one_complaint_excludes_the_node_whose_other_links_are_unproven(accuser:
 
 def test_the_last_node_keeps_all_seats_although_it_has_left_during_its_proposal() -> None:
     nodes = Nodes("abc")
-    nodes.update("bc", place=None, is_leaving=True)
+    nodes.update("bc", ring_member=None, is_leaving=True)
     nodes.elect("bc", dead="a")
     nodes.update("b", is_leaving=False)
     assert nodes.elect("b", dead="ac", stopped="ac").records.keys() == set("abc")
@@ -272,7 +272,9 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
     nodes.update(
         "a", entries=7, unreachable=frozenset("cd"), restored=9, progress=Progress(True, 3, False, True)
     )
-    nodes.update("b", place=None, is_leaving=True, is_vote_saved=False, progress=Progress(dropped_hints=True))
+    nodes.update(
+        "b", ring_member=None, is_leaving=True, is_vote_saved=False, progress=Progress(dropped_hints=True)
+    )
     nodes.update("c", lifelines=lifelines("d"), has_journal_gap=True, completions_lost_ms=5)
     nodes.update("d", progress=Progress(unsent_to=frozenset(["us"])), accused=frozenset("a"))
     for status in nodes.statuses.values():

@@ -117,9 +117,9 @@ class History:
         self.running[name] = replace(self.running[name], **fields)
 
     def start(self, name: str) -> None:
-        disk, place = self.disks[name], RingMember(name, "", 1, "", 4, 2)
+        disk, ring_member = self.disks[name], RingMember(name, "", 1, "", 4, 2)
         self.running[name] = Status(
-            next(self.ids), disk.id, place, guarantees=frozenset(Guarantee), is_new=True
+            next(self.ids), disk.id, ring_member, guarantees=frozenset(Guarantee), is_new=True
         )
         self.vote(name, disk.vote)
 
@@ -146,7 +146,7 @@ class History:
             self.vote(name, status.vote)
         elif Faults.LEAVES in self.faults and self.chance(0.1):
             self.log.append(f"{name} begins to leave")
-            self.update(name, place=None, is_leaving=True)
+            self.update(name, ring_member=None, is_leaving=True)
 
     def wipe(self, name: str, *, swaps: bool = False) -> None:
         """Replaces a disk, unless no other one knows the cluster."""
