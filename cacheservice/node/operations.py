@@ -15,7 +15,7 @@ from mypy_extensions import mypyc_attr
 from cacheservice.errors import CacheServiceError, Postponed
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.stored import StoredCollection
-from cacheservice.node.region_rows import Row
+from cacheservice.node.outbox_records import OutboxRecord
 from cacheservice.store import CompressedEntry, Entry, Packed, pack, unpack
 from cacheservice.store.record import Record
 
@@ -497,9 +497,9 @@ class Change:
         "key",
         "kind",
         "lease",
+        "outbox_record",
         "patch",
         "replaces",
-        "row",
         "version",
     )
 
@@ -514,10 +514,10 @@ class Change:
         completions: bytes = b"",
         lease: LeaseState | None = None,
         group: GroupMark | None = None,
-        row: Row | None = None,
+        outbox_record: OutboxRecord | None = None,
         replaces: bool = False,
     ) -> None:
-        self.row = row
+        self.outbox_record = outbox_record
         """Set if other regions have yet to learn of the change."""
         self.group = group
         """Set if the key has an unconfirmed transaction; see unconfirmed.py."""
@@ -557,7 +557,7 @@ class Change:
             self.completions,
             self.lease,
             group,
-            self.row,
+            self.outbox_record,
             self.replaces,
         )
 
@@ -567,11 +567,11 @@ class Change:
         if self.delta is not None:
             self.delta.replaces = True
 
-    def carry(self, row: Row | None) -> None:
-        """Adds a row of the outbox to the change in both of its forms."""
-        self.row = row
+    def carry(self, outbox_record: OutboxRecord | None) -> None:
+        """Adds a record of the outbox to the change in both of its forms."""
+        self.outbox_record = outbox_record
         if self.delta is not None:
-            self.delta.row = row
+            self.delta.outbox_record = outbox_record
 
     def attach(self, completions: bytes) -> None:
         """Adds completion records to the change in both of its forms."""

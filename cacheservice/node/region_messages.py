@@ -8,11 +8,11 @@ from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 from cacheservice.node.operations import Change
-from cacheservice.node.region_rows import Row
+from cacheservice.node.outbox_records import OutboxRecord
 
 TIMEOUT_MS = 10_000
 """Time after which a request between regions is given up, and its values are no longer accepted."""
-BATCH_ROWS = 1_000
+BATCH_RECORDS = 1_000
 BATCH_BYTES = 256 << 10
 """Size of the keys and entries at which a message is full. A single entry may be larger."""
 
@@ -24,35 +24,35 @@ class RegionsConfig:
     name: str
     peers: tuple[str, ...]
     queue_bytes: int = 16 << 20
-    """Memory limit of the rows that other regions have not acknowledged."""
+    """Memory limit of the records that other regions have not acknowledged."""
     warm_bytes_per_second: int = 8 << 20
     """Maximum rate at which the cluster pulls entries from its peers."""
     lingering_bytes: int = 1 << 20
-    """Memory limit of the acknowledged and received rows."""
+    """Memory limit of the acknowledged and received records."""
     backup_bytes: int = 16 << 20
-    """Memory limit of the copies of other nodes' rows."""
+    """Memory limit of the copies of other nodes' records."""
 
 
 class Action(IntEnum):
     """What a request asks for. Only the first three are accepted from another region."""
 
     DELIVER = 1
-    """Apply the rows. Those that are `refused` must be sent again."""
+    """Apply the records. Those that are `refused` must be sent again."""
     COMPARE = 2
-    """Refuse the rows whose entries differ. `stamp` is a digest, and `written` the remaining life in ms."""
+    """Refuse the records whose entries differ. `stamp` is a digest, and `written` the life left, in ms."""
     PULL = 3
     """Return the entries at the cursor."""
     FILL = 4
     """Store pulled entries, where their keys have none."""
     HOLD = 5
-    """Let no value travel that these rows cover, for `serial` ms. Refuse gaps until they are repaired.
+    """Let no value travel that these records cover, for `serial` ms. Refuse gaps until they are repaired.
 
-    `version` identifies the hold, which a SHARE row with the same `version` ends.
+    `version` identifies the hold, which a SHARE record with the same `version` ends.
     """
     SHARE = 6
-    """Add the rows to the outbox."""
+    """Add the records to the outbox."""
     TRIM = 7
-    """Forget the copies of the sender's rows. Each row names a region, which has all below its `serial`."""
+    """Forget the copies of the sender's records. Each names a region, which has all below its `serial`."""
 
 
 class Cursor(NamedTuple):
@@ -74,18 +74,18 @@ class Request:
     action: Action
     region: str
     """The region that the request comes from."""
-    rows: Sequence[Row] = ()
+    records: Sequence[OutboxRecord] = ()
     entries: Sequence[Change] = ()
-    """The entries of some of the rows, by key. Their times are those of the local clock."""
+    """The entries of some of the records, by key. Their times are those of the local clock."""
     clocks: Mapping[int, int] = field(default_factory=dict)
-    """By process of the receiving cluster: a time on its clock before the rows were read."""
+    """By process of the receiving cluster: a time on its clock before the records were read."""
     cursor: Cursor = field(default_factory=Cursor)
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
     refused: Sequence[int] = ()
-    """Positions in `Request.rows`."""
+    """Positions in `Request.records`."""
     clocks: Mapping[int, int] = field(default_factory=dict)
     """The `Clock.now_ms` of each process that took part."""
     entries: Sequence[Change] = ()
@@ -108,7 +108,7 @@ class PeerStatus:
     region: str
     error: str = ""
     """Why the last request failed; empty if it succeeded."""
-    rows: int = 0
+    records: int = 0
     """Number of changes that the region has not acknowledged."""
     queued_bytes: int = 0
     lag_ms: int = 0
@@ -120,10 +120,10 @@ class PeerStatus:
     sent: int = 0
     received: int = 0
     deferred: int = 0
-    """Rows that had to be sent again, mostly because they crossed another change."""
+    """Records that had to be sent again, mostly because they crossed another change."""
     gaps: int = 0
     dropped: int = 0
     """Entries that comparisons have removed here."""
     warmed: int = 0
     mismatched: int = 0
-    """Received rows that show that a namespace has another mode in that region."""
+    """Received records that show that a namespace has another mode in that region."""

@@ -937,7 +937,7 @@ class Copies(_message.Message):
     COMPLETIONS_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
-    REGION_ROWS_FIELD_NUMBER: _builtins.int
+    OUTBOX_RECORDS_FIELD_NUMBER: _builtins.int
     REPLACING_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -982,7 +982,7 @@ class Copies(_message.Message):
         """The entries that must be stored all or none, in ascending order."""
 
     @_builtins.property
-    def region_rows(self) -> Global___RegionRows:
+    def outbox_records(self) -> Global___OutboxRecords:
         """For the entries of the whole batch, what other regions have yet to learn of them."""
 
     @_builtins.property
@@ -1002,12 +1002,12 @@ class Copies(_message.Message):
         completions: _abc.Iterable[_builtins.bytes] | None = ...,
         leases: _abc.Iterable[Global___LeaseCopy] | None = ...,
         groups: _abc.Iterable[Global___CopyGroup] | None = ...,
-        region_rows: Global___RegionRows | None = ...,
+        outbox_records: Global___OutboxRecords | None = ...,
         replacing: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["region_rows", b"region_rows"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["outbox_records", b"outbox_records"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "region_rows", b"region_rows", "replacing", b"replacing", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "outbox_records", b"outbox_records", "replacing", b"replacing", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2306,7 +2306,7 @@ class RegionRequest(_message.Message):
     ACTION_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
-    ROWS_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     CLOCKS_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
@@ -2316,19 +2316,19 @@ class RegionRequest(_message.Message):
     """The region that the request comes from."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The key, tag, prefix or region of each row; at most 10,000."""
+        """The key, tag, prefix or region of each record; at most 10,000."""
 
     @_builtins.property
-    def rows(self) -> Global___RegionRows:
-        """The other fields of the rows."""
+    def records(self) -> Global___OutboxRecords:
+        """The other fields of the records."""
 
     @_builtins.property
     def entries(self) -> Global___Copies:
-        """The entries of some of the rows."""
+        """The entries of some of the records."""
 
     @_builtins.property
     def clocks(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """By process of the receiving cluster: a time on its clock, in milliseconds, before the rows were read."""
+        """By process of the receiving cluster: a time on its clock, in milliseconds, before the records were read."""
 
     @_builtins.property
     def cursor(self) -> Global___RegionCursor:
@@ -2340,14 +2340,14 @@ class RegionRequest(_message.Message):
         action: _builtins.int = ...,
         region: _builtins.str = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
-        rows: Global___RegionRows | None = ...,
+        records: Global___OutboxRecords | None = ...,
         entries: Global___Copies | None = ...,
         clocks: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         cursor: Global___RegionCursor | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "entries", b"entries", "rows", b"rows"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "entries", b"entries", "records", b"records"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "clocks", b"clocks", "cursor", b"cursor", "entries", b"entries", "names", b"names", "region", b"region", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "clocks", b"clocks", "cursor", b"cursor", "entries", b"entries", "names", b"names", "records", b"records", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2385,7 +2385,7 @@ class RegionResponse(_message.Message):
     CURSOR_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The positions, from 0, of the rows that must be sent again, or whose entries differ."""
+        """The positions, from 0, of the records that must be sent again, or whose entries differ."""
 
     @_builtins.property
     def clocks(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
@@ -2416,8 +2416,8 @@ class RegionResponse(_message.Message):
 Global___RegionResponse: _TypeAlias = RegionResponse  # noqa: Y015
 
 @_typing.final
-class RegionRows(_message.Message):
-    """Changes that other regions lack, without their names; see cacheservice/node/region_rows.py."""
+class OutboxRecords(_message.Message):
+    """Changes that other regions lack, without their names; see cacheservice/node/outbox_records.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2425,19 +2425,19 @@ class RegionRows(_message.Message):
     INDEXES_FIELD_NUMBER: _builtins.int
     NUMBERS_FIELD_NUMBER: _builtins.int
     numbers: _builtins.bytes
-    """For each row: stamp, written, version and serial, each in 8 bytes, the most significant first."""
+    """For each record: stamp, written, version and serial, each in 8 bytes, the most significant first."""
     @_builtins.property
-    def shapes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RegionRowShape]:
-        """What several rows have in common."""
+    def shapes(self) -> _containers.RepeatedCompositeFieldContainer[Global___OutboxRecordShape]:
+        """What several records have in common."""
 
     @_builtins.property
     def indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For each name, the position of its row's shape, from 1; 0 if it has no row."""
+        """For each name, the position of its record's shape, from 1; 0 if it has no record."""
 
     def __init__(
         self,
         *,
-        shapes: _abc.Iterable[Global___RegionRowShape] | None = ...,
+        shapes: _abc.Iterable[Global___OutboxRecordShape] | None = ...,
         indexes: _abc.Iterable[_builtins.int] | None = ...,
         numbers: _builtins.bytes = ...,
     ) -> None: ...
@@ -2447,11 +2447,11 @@ class RegionRows(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RegionRows: _TypeAlias = RegionRows  # noqa: Y015
+Global___OutboxRecords: _TypeAlias = OutboxRecords  # noqa: Y015
 
 @_typing.final
-class RegionRowShape(_message.Message):
-    """The kind of a row, and the regions that have it."""
+class OutboxRecordShape(_message.Message):
+    """The kind of a record, and the regions that have it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2460,7 +2460,7 @@ class RegionRowShape(_message.Message):
     KNOWN_FIELD_NUMBER: _builtins.int
     OVER_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.int
-    """The number of a kind in region_rows.py."""
+    """The number of a kind in outbox_records.py."""
     over_ms: _builtins.int
     """For a tag or prefix, the duration of its gradual flush; 0 if its entries go at once."""
     @_builtins.property
@@ -2485,7 +2485,7 @@ class RegionRowShape(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RegionRowShape: _TypeAlias = RegionRowShape  # noqa: Y015
+Global___OutboxRecordShape: _TypeAlias = OutboxRecordShape  # noqa: Y015
 
 @_typing.final
 class RegionCursor(_message.Message):

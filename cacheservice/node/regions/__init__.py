@@ -2,10 +2,10 @@
 
 A write passes these modules in turn:
 
-    outbox.recorder      makes its row on the primary, and adds it to the outbox
-    outbox.backups       keeps a copy of the row on each replica
-    sender, batch        take committed rows from the outbox, read their values, and call the other region
-    regions, parts       accept the call on any node there, and pass the rows to their primaries
+    outbox.recorder      makes its record on the primary, and adds it to the outbox
+    outbox.backups       keeps a copy of the record on each replica
+    sender, batch        take committed records from the outbox, read their values, and call the other region
+    regions, parts       accept the call on any node there, and pass the records to their primaries
     arrival              decides conflicts, and changes the entries
     outbox_replication   tells the replicas at the origin to drop their copies
 

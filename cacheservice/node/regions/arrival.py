@@ -1,9 +1,9 @@
-"""Applies another region's rows on the primary of their keys. These are all rules for conflicts:
+"""Applies another region's records on the primary of their keys. These are all rules for conflicts:
 
 1. A removal always applies.
-2. A value replaces this region's row if it outranks that row, or if its sender had applied that row.
+2. A value replaces this region's record if it outranks that record, or if its sender had applied that record.
 3. A value is stored only if its sender had applied all removals and gaps that cover it.
-4. A write that loses against a load, a touch or a row without a value becomes a removal.
+4. A write that loses against a load, a touch or a record without a value becomes a removal.
 
 "Had applied" means that the acknowledgement was here before the value was read, by this node's clock. A value
 that fails rule 2 or 3 is refused. Its sender reads it again later, when it has applied what it lacked.
@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from cacheservice.errors import CollectionTooLarge, InvalidArgument, ResourceExhausted
 from cacheservice.node.collections.checks import check_stored
 from cacheservice.node.operations import Change
+from cacheservice.node.outbox_records import REMOVAL, VALUE, OutboxRecord
 from cacheservice.node.region_messages import TIMEOUT_MS
-from cacheservice.node.region_rows import REMOVAL, VALUE, Row
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Slot
 from cacheservice.node.shard import merging, room
 from cacheservice.node.shard.namespaces import RegionMode
@@ -38,9 +38,9 @@ def _is_malformed(packed: Packed) -> bool:
     return False
 
 
-def is_repetition(row: Row, known: Row) -> bool:
+def is_repetition(record: OutboxRecord, known: OutboxRecord) -> bool:
     """Whether a removal was applied before. Its origin is believed even if its clock has gone back."""
-    return row.stamp == known.stamp or (row.stamp < known.stamp and len(row.path) > 1)
+    return record.stamp == known.stamp or (record.stamp < known.stamp and len(record.path) > 1)
 
 
 def removal(shard: Shard, key: str, now: int) -> Change:
@@ -59,7 +59,7 @@ class Arrival:
         """`is_suspect`: this node is comparing its entries because of a gap that the sender may lack."""
         self.changes: list[Change] = []
         self.positions: list[int] = []
-        """The position of the row that caused each change."""
+        """The position of the record that caused each change."""
         self.refused: list[int] = []
         self._shard = shard
         self._outbox = outbox
@@ -71,25 +71,25 @@ class Arrival:
         self._sent_path: tuple[str, ...] = ()
         self._path: tuple[str, ...] = ()
 
-    def apply(self, rows: Sequence[Row], entries: Sequence[Change], is_fill: bool) -> None:
+    def apply(self, records: Sequence[OutboxRecord], entries: Sequence[Change], is_fill: bool) -> None:
         """Changes the shard; the caller commits `changes`. `is_fill`: the entries come from warming."""
         values = {change.key: change.packed for change in entries}
         mismatched = 0
-        for position, row in enumerate(rows):
+        for position, record in enumerate(records):
             self._position = position
-            mode = self._shard.namespaces.of(row.name).regions
+            mode = self._shard.namespaces.of(record.name).regions
             if mode is not RegionMode.COPY:
-                mismatched += mode is RegionMode.LOCAL or row.kind == VALUE
+                mismatched += mode is RegionMode.LOCAL or record.kind == VALUE
                 if mode is RegionMode.INVALIDATE and not is_fill:
-                    self._commit(removal(self._shard, row.name, self._now))
-            elif row.kind == REMOVAL:
-                self._remove(row)
+                    self._commit(removal(self._shard, record.name, self._now))
+            elif record.kind == REMOVAL:
+                self._remove(record)
             elif not self._is_timely():
                 self.refused.append(position)
             elif is_fill:
-                self._fill(row, values.get(row.name))
+                self._fill(record, values.get(record.name))
             else:
-                self._replace(row, values.get(row.name))
+                self._replace(record, values.get(record.name))
         self._peer.status.mismatched += mismatched
 
     def _is_timely(self) -> bool:
@@ -103,22 +103,24 @@ class Arrival:
         cleared_at = self._outbox.cleared_at(self._peer, key, tags_of(packed))
         return max(cleared_at, self._compared_at) >= self._read_at
 
-    def _remove(self, row: Row) -> None:
-        slot = self._outbox.slot_of(row)
-        if slot is not None and is_repetition(row, slot.row):
-            self._repeat(row, slot, None)
+    def _remove(self, record: OutboxRecord) -> None:
+        slot = self._outbox.slot_of(record)
+        if slot is not None and is_repetition(record, slot.record):
+            self._repeat(record, slot, None)
         else:
-            stamp = row.stamp if slot is None else max(row.stamp, slot.row.stamp)
+            stamp = record.stamp if slot is None else max(record.stamp, slot.record.stamp)
             self._shard.version_above(stamp)
-            self._relay(row, stamp, stamp, removal(self._shard, row.name, self._now))
+            self._relay(record, stamp, stamp, removal(self._shard, record.name, self._now))
 
-    def _replace(self, row: Row, packed: Packed | None) -> None:
-        key, slot = row.name, self._outbox.values.get(row.name)
-        is_known = slot is not None and row.is_same(slot.row)
-        if not (slot is None or is_known or row.outranks(slot.row) or self._had_applied(slot, row.path)):
+    def _replace(self, record: OutboxRecord, packed: Packed | None) -> None:
+        key, slot = record.name, self._outbox.values.get(record.name)
+        is_known = slot is not None and record.is_same(slot.record)
+        if not (
+            slot is None or is_known or record.outranks(slot.record) or self._had_applied(slot, record.path)
+        ):
             self.refused.append(self._position)
             return
-        if slot is not None and self._is_doubtful_winner(row, packed, slot):
+        if slot is not None and self._is_doubtful_winner(record, packed, slot):
             self._remove_everywhere(key)
         if packed is not None and self._crosses_removal(key, packed):
             packed = None
@@ -126,53 +128,58 @@ class Arrival:
             if self._compared_at != PENDING:
                 self.refused.append(self._position)
         if slot is not None and is_known and not self._was_undone(slot):
-            self._repeat(row, slot, None if self._shard.holds(key) else self._store(row, packed, False))
+            self._repeat(record, slot, None if self._shard.holds(key) else self._store(record, packed, False))
             return
-        change = self._store(row, packed, False)
+        change = self._store(record, packed, False)
         if change is None:
-            self._shard.version_above(row.stamp)
+            self._shard.version_above(record.stamp)
             change = removal(self._shard, key, self._now)
         self._relay(
-            row, row.stamp, row.written if slot is None else max(row.written, slot.row.written), change
+            record,
+            record.stamp,
+            record.written if slot is None else max(record.written, slot.record.written),
+            change,
         )
 
-    def _is_doubtful_winner(self, row: Row, packed: Packed | None, slot: Slot) -> bool:
-        """Whether the row displaces a write of this region, although its origin may keep an older value.
+    def _is_doubtful_winner(self, record: OutboxRecord, packed: Packed | None, slot: Slot) -> bool:
+        """Whether the record displaces a write of this region, although its origin may keep an older value.
 
-        A load or touch has only inherited its rank, and a row without a value may be of a failed write.
+        A load or touch has only inherited its rank, and a record without a value may be of a failed write.
         """
-        own, origin = slot.row, self._outbox.by_name.get(row.path[0], self._peer)
-        if len(own.path) > 1 or own.written in (0, row.written) or slot.acked_at[origin.index] != PENDING:
+        own, origin = slot.record, self._outbox.by_name.get(record.path[0], self._peer)
+        if len(own.path) > 1 or own.written in (0, record.written) or slot.acked_at[origin.index] != PENDING:
             return False
-        return packed is None or row.written != row.stamp
+        return packed is None or record.written != record.stamp
 
     def _remove_everywhere(self, key: str) -> None:
         change = removal(self._shard, key, self._now)
         version = change.version
-        row = Row(REMOVAL, key, version, version, self._outbox.here, version, version)
-        self._commit(change, self._outbox.add(row, self._now))
+        record = OutboxRecord(REMOVAL, key, version, version, self._outbox.here, version, version)
+        self._commit(change, self._outbox.add(record, self._now))
 
     def _was_undone(self, slot: Slot) -> bool:
-        """Whether a failover has kept the row, but also the entry that it replaced."""
-        return self._shard.holds(slot.row.name) and not self._shard.holds(slot.row.name, slot.row.version)
+        """Whether a failover has kept the record, but also the entry that it replaced."""
+        return self._shard.holds(slot.record.name) and not self._shard.holds(
+            slot.record.name, slot.record.version
+        )
 
-    def _fill(self, row: Row, packed: Packed | None) -> None:
-        key, slot = row.name, self._outbox.values.get(row.name)
+    def _fill(self, record: OutboxRecord, packed: Packed | None) -> None:
+        key, slot = record.name, self._outbox.values.get(record.name)
         if packed is None or self._shard.holds(key) or not self._shard.store.has_room(key, len(packed)):
             return
-        if self._crosses_removal(key, packed) or not (slot is None or self._had_applied(slot, row.path)):
+        if self._crosses_removal(key, packed) or not (slot is None or self._had_applied(slot, record.path)):
             return
-        change = self._store(row, packed, True)
+        change = self._store(record, packed, True)
         if change is not None:
             self._peer.status.warmed += 1
             self._commit(change)
 
-    def _store(self, row: Row, packed: Packed | None, cold: bool) -> Change | None:
+    def _store(self, record: OutboxRecord, packed: Packed | None, cold: bool) -> Change | None:
         """Stores the entry under a version of this cluster. None if it is malformed, dead or too large."""
         if packed is None or _is_malformed(packed):
             return None
-        shard, key, entry, transit_ms = self._shard, row.name, unpack(packed), self._now - self._read_at
-        entry.version, entry.source_version = shard.version_above(row.stamp), 0
+        shard, key, entry, transit_ms = self._shard, record.name, unpack(packed), self._now - self._read_at
+        entry.version, entry.source_version = shard.version_above(record.stamp), 0
         entry.created -= transit_ms
         if entry.expires:
             entry.expires = max(1, entry.expires - transit_ms)
@@ -195,21 +202,23 @@ class Arrival:
             return None
         return Change(key, entry.version, stored, completions=shard.completions.unchanged(key, self._now))
 
-    def _repeat(self, row: Row, slot: Slot, change: Change | None) -> None:
-        """Handles a row that has arrived before. It is acknowledged only once the replicas have it."""
-        if row.stamp == slot.row.stamp:
-            self._outbox.acknowledge_all(row.path, slot, self._now)
+    def _repeat(self, record: OutboxRecord, slot: Slot, change: Change | None) -> None:
+        """Handles a record that has arrived before. It is acknowledged only once the replicas have it."""
+        if record.stamp == slot.record.stamp:
+            self._outbox.acknowledge_all(record.path, slot, self._now)
         if change is not None or not slot.is_committed:
-            self._commit(change or merging.confirmation(self._shard, row.name), slot)
+            self._commit(change or merging.confirmation(self._shard, record.name), slot)
 
-    def _relay(self, row: Row, stamp: int, written: int, change: Change) -> None:
-        if row.path is not self._sent_path:
-            self._sent_path, self._path = row.path, row.path + self._outbox.here
-        own = Row(row.kind, row.name, stamp, written, self._path, change.version, change.version)
+    def _relay(self, record: OutboxRecord, stamp: int, written: int, change: Change) -> None:
+        if record.path is not self._sent_path:
+            self._sent_path, self._path = record.path, record.path + self._outbox.here
+        own = OutboxRecord(
+            record.kind, record.name, stamp, written, self._path, change.version, change.version
+        )
         self._commit(change, self._outbox.add(own, self._now))
 
     def _commit(self, change: Change, slot: Slot | None = None) -> None:
         if slot is not None and self._outbox.is_pending(slot):
-            change.carry(slot.row)
+            change.carry(slot.record)
         self.changes.append(change)
         self.positions.append(self._position)

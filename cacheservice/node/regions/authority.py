@@ -40,6 +40,6 @@ class Authority:
         return self._split_at is None or self._clock.now_ms() - self._split_at >= LASTING_MS
 
     async def outwait_deposed(self) -> None:
-        """Waits until no deposed primary can read a value. Call it before a row is sent or acknowledged."""
+        """Waits until no deposed primary can read a value. Call it before sending or acknowledging."""
         if (left_ms := self._old_read_leases_end - self._clock.now_ms()) > 0:
             await asyncio.sleep(left_ms / 1_000)

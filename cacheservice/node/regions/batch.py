@@ -1,4 +1,4 @@
-"""Takes rows from a queue, and reads their values."""
+"""Takes records from a queue, and reads their values."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.node.operations import Change
-from cacheservice.node.region_messages import BATCH_BYTES, BATCH_ROWS
-from cacheservice.node.region_rows import TAG, VALUE, Row
+from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
+from cacheservice.node.region_messages import BATCH_BYTES, BATCH_RECORDS
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, source_version_of, split_value, tags_of, unpack, version_of
@@ -33,10 +33,10 @@ def may_leave(shard: Shard, key: str, packed: Packed) -> bool:
 
 
 class Batch:
-    """The rows of one message. A VALUE row without an entry only removes what it replaces."""
+    """The records of one message. A VALUE record without an entry only removes what it replaces."""
 
     def __init__(self, shard: Shard, outbox: Outbox, peer: Peer) -> None:
-        self.rows: list[Row] = []
+        self.records: list[OutboxRecord] = []
         self.entries: list[Change] = []
         self.size = 0
         self._read_at = 0
@@ -45,33 +45,37 @@ class Batch:
         self._peer = peer
         self._slots: list[Slot] = []
         self._withheld: set[int] = set()
-        """The positions of the rows whose values have to follow later."""
+        """The positions of the records whose values have to follow later."""
 
-    def fill(self, queue: Queue, max_rows: int, now: int, with_values: bool) -> None:
-        """Takes about `max_rows`. The rest of a transaction follows as removals, to hide its old values."""
+    def fill(self, queue: Queue, max_records: int, now: int, with_values: bool) -> None:
+        """Takes about `max_records`. The rest of a transaction follows as removals, to hide old values."""
         self._read_at = now
         for slot in queue.slots:
             earlier = self._earlier_value(slot) if with_values else None
-            row = slot.row if earlier is None or earlier.row is None else earlier.row
+            record = (
+                slot.record if earlier is None or earlier.outbox_record is None else earlier.outbox_record
+            )
             packed: Packed | None = None
             if with_values:
-                packed = self._value_of(row, now) if earlier is None else earlier.packed
-            if packed is not None and not may_leave(self._shard, row.name, packed):
+                packed = self._value_of(record, now) if earlier is None else earlier.packed
+            if packed is not None and not may_leave(self._shard, record.name, packed):
                 packed = None
-            size = len(row.name) + (0 if packed is None else len(packed))
-            is_full = len(self.rows) >= max_rows or (len(self.rows) > 0 and self.size + size > BATCH_BYTES)
-            if is_full and not self._ends_within_transaction(row):
+            size = len(record.name) + (0 if packed is None else len(packed))
+            is_full = len(self.records) >= max_records or (
+                len(self.records) > 0 and self.size + size > BATCH_BYTES
+            )
+            if is_full and not self._ends_within_transaction(record):
                 break
             if packed is not None:
                 is_large = size > BATCH_BYTES
                 must_wait = is_full or (is_large and self._peer.status.error != "")
                 if must_wait or not (earlier is not None or self._may_travel(slot, packed)):
-                    self._withheld.add(len(self.rows))
+                    self._withheld.add(len(self.records))
                 elif not is_large or self._take_attempt(queue, slot):
-                    self.entries.append(Change(row.name, row.version, packed))
-            self.rows.append(row)
+                    self.entries.append(Change(record.name, record.version, packed))
+            self.records.append(record)
             self._slots.append(slot)
-            self.size += len(row.name) if is_full else size
+            self.size += len(record.name) if is_full else size
         for slot in self._slots:
             del queue.slots[slot]
 
@@ -83,9 +87,9 @@ class Batch:
         for position, slot in enumerate(self._slots):
             if position in self._withheld:
                 again.append(slot)
-            elif slot.row is self.rows[position]:
+            elif slot.record is self.records[position]:
                 self._outbox.acknowledge(self._peer, slot, now)
-                if slot.row.kind >= TAG:
+                if slot.record.kind >= TAG:
                     self._outbox.share(slot)
             elif slot in self._peer.pending:
                 self._peer.pending[slot] = max(self._peer.pending[slot], self._read_at)
@@ -94,13 +98,13 @@ class Batch:
         return again
 
     def _take_attempt(self, queue: Queue, slot: Slot) -> bool:
-        """Returns False if the value is given up, so that its row only removes the older one."""
+        """Returns False if the value is given up, so that its record only removes the older one."""
         attempts = queue.attempts[slot] = queue.attempts.get(slot, 0) + 1
         return attempts <= MAX_ATTEMPTS
 
-    def _ends_within_transaction(self, following: Row) -> bool:
-        has_room = len(self.rows) < 2 * BATCH_ROWS and self.size < 2 * BATCH_BYTES
-        return has_room and following.is_same(self.rows[-1])
+    def _ends_within_transaction(self, following: OutboxRecord) -> bool:
+        has_room = len(self.records) < 2 * BATCH_RECORDS and self.size < 2 * BATCH_BYTES
+        return has_room and following.is_same(self.records[-1])
 
     def _earlier_value(self, slot: Slot) -> Change | None:
         """Returns `Slot.earlier`, unless a removal may have followed it."""
@@ -109,17 +113,17 @@ class Batch:
             return None
         outbox, head = self._outbox, unpack(split_value(packed)[0])
         cleared_at = max(
-            outbox.cleared_at(self._peer, slot.row.name, head.tags), outbox.compared_at(self._peer)
+            outbox.cleared_at(self._peer, slot.record.name, head.tags), outbox.compared_at(self._peer)
         )
         return slot.earlier if max(cleared_at, outbox.horizon) < head.created else None
 
-    def _value_of(self, row: Row, now: int) -> Packed | None:
-        if row.kind != VALUE or len(row.path) > 1:  # Only its origin sends a value.
+    def _value_of(self, record: OutboxRecord, now: int) -> Packed | None:
+        if record.kind != VALUE or len(record.path) > 1:  # Only its origin sends a value.
             return None
-        packed = valid_entry(self._shard, row.name, now)
-        return packed if packed is not None and version_of(packed) == row.version else None
+        packed = valid_entry(self._shard, record.name, now)
+        return packed if packed is not None and version_of(packed) == record.version else None
 
     def _may_travel(self, slot: Slot, packed: Packed) -> bool:
         """A failover may undo an uncommitted value, and a removal that it overtook would remove it."""
-        cleared_at = self._outbox.cleared_at(self._peer, slot.row.name, tags_of(packed))
+        cleared_at = self._outbox.cleared_at(self._peer, slot.record.name, tags_of(packed))
         return slot.is_committed and cleared_at != PENDING

@@ -67,13 +67,13 @@ class Members:
         return max(await asyncio.gather(*asked), default=0)
 
     async def route(self, request: Request, timeout_ms: int = 0) -> Response:
-        """Passes each row to the primary of its key. The rows of a primary that fails are refused."""
-        parts, term = by_primary(self.ownership, request.rows, request.entries), self.ownership.term
+        """Passes each record to the primary of its key. The records of a primary that fails are refused."""
+        parts, term = by_primary(self.ownership, request.records, request.entries), self.ownership.term
         refused = parts.pop("", Part()).positions
         clocks: dict[int, int] = {}
 
         async def send(node_id: str, part: Part) -> None:
-            positions, passed = part.positions, replace(request, rows=part.rows, entries=part.entries)
+            positions, passed = part.positions, replace(request, records=part.records, entries=part.entries)
             try:
                 response = await self.call(node_id, passed, term, timeout_ms)
             except PeerUnreachable:

@@ -1,4 +1,4 @@
-"""Repairs a gap: an entry of a `copy` namespace stays only if the region that lost rows has the same one."""
+"""Repairs a gap: an entry of a `copy` namespace stays only if the region that lost records has it too."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.invalidation.coordination import Invalidations
-from cacheservice.node.region_messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
-from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.outbox_records import REMOVAL, VALUE, OutboxRecord
+from cacheservice.node.region_messages import BATCH_RECORDS, TIMEOUT_MS, Action, Request
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
@@ -24,7 +24,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import Packed, unpack
 
-ROUND_ROWS = 4 * BATCH_ROWS
+ROUND_RECORDS = 4 * BATCH_RECORDS
 ABANDONED_MS = 60_000
 """A comparison is given up if nobody has asked for its result for this long."""
 _FOREVER_MS = 1 << 48
@@ -40,19 +40,19 @@ def fingerprint(packed: Packed, now: int) -> tuple[int, int]:
     return xxh3_64_intdigest(entry.value, seed) >> 2, life_ms
 
 
-def differs(shard: Shard, row: Row, now: int) -> bool:
-    """Whether the entry that a COMPARE row describes is not the one here, or would outlive it."""
-    is_copied = shard.namespaces.of(row.name).regions is RegionMode.COPY
-    packed = valid_entry(shard, row.name, now) if is_copied else None
+def differs(shard: Shard, record: OutboxRecord, now: int) -> bool:
+    """Whether the entry that a COMPARE record describes is not the one here, or would outlive it."""
+    is_copied = shard.namespaces.of(record.name).regions is RegionMode.COPY
+    packed = valid_entry(shard, record.name, now) if is_copied else None
     if packed is None:
         return True
     digest, life_ms = fingerprint(packed, now)
-    return digest != row.stamp or life_ms + TIMEOUT_MS < row.written
+    return digest != record.stamp or life_ms + TIMEOUT_MS < record.written
 
 
 @dataclass(eq=False, slots=True)
 class _Job:
-    gap: Row
+    gap: OutboxRecord
     term: int
     asked_at: int = 0
     position: int = 0
@@ -84,7 +84,7 @@ class Comparison:
         self._jobs: dict[tuple[str, str], _Job] = {}
         self._new_jobs: asyncio.Queue[_Job] = asyncio.Queue()
 
-    def request(self, gap: Row) -> bool:
+    def request(self, gap: OutboxRecord) -> bool:
         """Begins the comparison for a gap, unless it has begun in this term. Returns whether it is done.
 
         A running comparison ends first. If each new gap restarted it, it might never reach the last keys.
@@ -98,7 +98,7 @@ class Comparison:
         job.asked_at = now
         return job.is_done and current.is_whole and self._authority.may_send_values()
 
-    def end(self, gap: Row) -> None:
+    def end(self, gap: OutboxRecord) -> None:
         """Forgets the comparison for a gap that is in the outbox now."""
         job = self._jobs.get((gap.path[0], gap.name))
         if job is not None and job.gap.stamp == gap.stamp:
@@ -145,7 +145,7 @@ class Comparison:
             if shard.tombstones.is_retaining:
                 raise NotReady("a snapshot is being restored")
             for position, keys in self._rounds(job.position):
-                parts = [keys[start : start + BATCH_ROWS] for start in range(0, len(keys), BATCH_ROWS)]
+                parts = [keys[start : start + BATCH_RECORDS] for start in range(0, len(keys), BATCH_RECORDS)]
                 await asyncio.gather(asyncio.sleep(0), *(self._compare(job.gap, part) for part in parts))
                 if not self._is_wanted(job):
                     return
@@ -159,7 +159,7 @@ class Comparison:
         position = done
         for position, found in self._shard.store.walk(done):
             keys += [key for key, _ in found if self._is_copied(key)]
-            if len(keys) < ROUND_ROWS:
+            if len(keys) < ROUND_RECORDS:
                 yield done, []
             else:
                 yield position, keys
@@ -173,23 +173,30 @@ class Comparison:
         if any(part.stats.evictions for part in shard.store.parts.values()):
             shard.disk.outdate_covered(RangeTombstone(RangeKind.SHARED_PREFIX, "", version))
 
-    async def _compare(self, gap: Row, keys: list[str]) -> None:
+    async def _compare(self, gap: OutboxRecord, keys: list[str]) -> None:
         """Asks the gap's origin, or else a region that has compared its own entries already."""
         now, outbox = self._clock.now_ms(), self._outbox
         entries = ((key, valid_entry(self._shard, key, now)) for key in keys)
-        rows = [Row(VALUE, key, *fingerprint(packed, now), outbox.here) for key, packed in entries if packed]
+        records = [
+            OutboxRecord(VALUE, key, *fingerprint(packed, now), outbox.here)
+            for key, packed in entries
+            if packed
+        ]
         links = [self._links[region] for region in gap.path if region in self._links]
         for link in sorted(links, key=lambda each: bool(each.peer.status.error)):
             with suppress(PeerUnreachable):
-                response = await link.call(Request(Action.COMPARE, outbox.region, rows))
-                differing = [rows[each].name for each in response.refused if each < len(rows)]
+                response = await link.call(Request(Action.COMPARE, outbox.region, records))
+                differing = [records[each].name for each in response.refused if each < len(records)]
                 await self._remove(differing)
                 link.peer.status.dropped += sum(map(self._ownership.is_primary, differing))
                 return
         raise NotReady("no region to compare with")
 
     async def _remove(self, keys: Sequence[str]) -> None:
-        for start in range(0, len(keys), BATCH_ROWS):
-            rows = [Row(REMOVAL, key, 0, 0, self._outbox.here) for key in keys[start : start + BATCH_ROWS]]
-            if (await self._members.route(Request(Action.DELIVER, self._outbox.region, rows))).refused:
+        for start in range(0, len(keys), BATCH_RECORDS):
+            records = [
+                OutboxRecord(REMOVAL, key, 0, 0, self._outbox.here)
+                for key in keys[start : start + BATCH_RECORDS]
+            ]
+            if (await self._members.route(Request(Action.DELIVER, self._outbox.region, records))).refused:
                 raise NotReady("a primary did not respond")

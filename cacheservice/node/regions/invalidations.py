@@ -1,8 +1,8 @@
-"""Applies the rows that concern all nodes: invalidations by tag or prefix, and gaps.
+"""Applies the records that concern all nodes: invalidations by tag or prefix, and gaps.
 
-That takes three steps in one term. All members stop the values that the rows cover from travelling (HOLD).
-Then the entries are removed. Then all members add the rows to their outboxes (SHARE). Without the first step,
-an outdated value could arrive just after the removal, and get a version above the range tombstone.
+That takes three steps in one term. All members stop the values that the records cover from travelling (HOLD).
+Then the entries are removed. Then all members add the records to their outboxes (SHARE). Without the first
+step, an outdated value could arrive just after the removal, and get a version above the range tombstone.
 
 A gradual flush begins a term, in which the last step follows if all its members took part in the first.
 Its entries no longer travel (`may_leave`), and each region begins a flush of its own.
@@ -28,8 +28,8 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.peers import attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.invalidation.coordination import Invalidations
+from cacheservice.node.outbox_records import GAP, PREFIX, TAG, OutboxRecord
 from cacheservice.node.region_messages import Action, Request
-from cacheservice.node.region_rows import GAP, PREFIX, TAG, Row
 from cacheservice.node.regions.arrival import is_repetition
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, Members
 from cacheservice.node.regions.outbox.outbox import Outbox
@@ -65,23 +65,25 @@ class RegionInvalidations:
         self, kind: RangeKind, patterns: list[str], deadline: int, over_ms: int
     ) -> InvalidationResult:
         """Executes a client's invalidation here, and queues it for the other regions."""
-        row_kind, here, removed = PREFIX if kind is RangeKind.PREFIX else TAG, self._outbox.here, 0
+        record_kind, here, removed = PREFIX if kind is RangeKind.PREFIX else TAG, self._outbox.here, 0
         hold, outcome = self._shard.random.getrandbits(62), REFUSED
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             term = self._members.ownership.term
             try:
-                held = [Row(row_kind, pattern, 0, 0, here, hold, 2 * left_ms) for pattern in patterns]
+                held = [
+                    OutboxRecord(record_kind, pattern, 0, 0, here, hold, 2 * left_ms) for pattern in patterns
+                ]
                 await self._broadcast(Action.HOLD, held, term, deadline)
                 result = await self._invalidations.invalidate_here(
                     kind, patterns, self._left_ms(deadline), over_ms
                 )
                 removed, outcome = removed + result.removed, APPLIED
                 stamps = {pattern: self._shard.next_version() for pattern in patterns}
-                rows = [
-                    Row(row_kind, pattern, stamp, stamp, here, hold, over_ms=over_ms)
+                records = [
+                    OutboxRecord(record_kind, pattern, stamp, stamp, here, hold, over_ms=over_ms)
                     for pattern, stamp in stamps.items()
                 ]
-                await self._share(rows, term, deadline)
+                await self._share(records, term, deadline)
                 return InvalidationResult(removed, result.unreachable)
             except PeerUnreachable as failure:
                 if failure.node_id != self._members.node_id:
@@ -100,72 +102,80 @@ class RegionInvalidations:
             if each.kind in (RangeKind.TAG, RangeKind.PREFIX, RangeKind.DATABASE_0, RangeKind.VOLATILE_TAG):
                 kind, stamp = PREFIX if each.kind is RangeKind.PREFIX else TAG, self._shard.next_version()
                 name = DATABASE_0_TAG if each.kind is RangeKind.DATABASE_0 else each.pattern
-                outbox.share(outbox.add(Row(kind, name, stamp, stamp, outbox.here), self._clock.now_ms()))
+                outbox.share(
+                    outbox.add(OutboxRecord(kind, name, stamp, stamp, outbox.here), self._clock.now_ms())
+                )
         for flush in self._invalidations.flusher.repeated():
             if flush.kind in (RangeKind.TAG, RangeKind.PREFIX):
                 kind, stamp = PREFIX if flush.kind is RangeKind.PREFIX else TAG, self._shard.next_version()
-                row = Row(kind, flush.pattern, stamp, stamp, outbox.here, over_ms=flush.over_ms)
-                outbox.share(outbox.add(row, self._clock.now_ms()))
+                record = OutboxRecord(kind, flush.pattern, stamp, stamp, outbox.here, over_ms=flush.over_ms)
+                outbox.share(outbox.add(record, self._clock.now_ms()))
 
-    async def apply(self, sent: Sequence[Row], timeout_ms: int) -> list[int]:
-        """Applies another region's rows. Returns the positions of the gaps that are not repaired yet.
+    async def apply(self, sent: Sequence[OutboxRecord], timeout_ms: int) -> list[int]:
+        """Applies another region's records. Returns the positions of the gaps that are not repaired yet.
 
         Raises PeerUnreachable or Unavailable.
         """
         term, deadline = self._members.ownership.term, self._clock.now_ms() + timeout_ms
-        rows = [self._held(row, 2 * timeout_ms) for row in sent]
-        new = [position for position, row in enumerate(sent) if self._is_new(row)]
-        unfinished = await self._broadcast(Action.HOLD, [rows[each] for each in new], term, deadline)
+        records = [self._held(record, 2 * timeout_ms) for record in sent]
+        new = [position for position, record in enumerate(sent) if self._is_new(record)]
+        unfinished = await self._broadcast(Action.HOLD, [records[each] for each in new], term, deadline)
         refused = [position for index, position in enumerate(new) if index in unfinished]
-        await self._remove([rows[each] for each in new], deadline)
-        done = [row for position, row in enumerate(rows) if position not in refused]
+        await self._remove([records[each] for each in new], deadline)
+        done = [record for position, record in enumerate(records) if position not in refused]
         await self._share(done, term, deadline)
-        if any(row.kind == GAP for row in done):
+        if any(record.kind == GAP for record in done):
             for peer in self._outbox.peers:
                 self._refill(peer.name)
         return refused
 
-    def _held(self, row: Row, hold_ms: int) -> Row:
-        """All attempts for a row share one hold, so that the successful one ends those of failed ones."""
-        hold = row.stamp ^ crc32(row.path[0].encode())
-        path = row.path + self._outbox.here
-        return Row(row.kind, row.name, row.stamp, 0, path, hold, hold_ms, over_ms=row.over_ms)
+    def _held(self, record: OutboxRecord, hold_ms: int) -> OutboxRecord:
+        """All attempts for a record share one hold, so that the successful one ends those of failed ones."""
+        hold = record.stamp ^ crc32(record.path[0].encode())
+        path = record.path + self._outbox.here
+        return OutboxRecord(
+            record.kind, record.name, record.stamp, 0, path, hold, hold_ms, over_ms=record.over_ms
+        )
 
-    def _is_new(self, row: Row) -> bool:
-        slot = self._outbox.slot_of(row)
-        return slot is None or not is_repetition(row, slot.row)
+    def _is_new(self, record: OutboxRecord) -> bool:
+        slot = self._outbox.slot_of(record)
+        return slot is None or not is_repetition(record, slot.record)
 
-    async def _remove(self, rows: list[Row], deadline: int) -> None:
+    async def _remove(self, records: list[OutboxRecord], deadline: int) -> None:
         patterns: dict[tuple[RangeKind, int], list[str]] = {}
-        for row in rows:
-            if row.kind == TAG:
-                kind = RangeKind.SHARED_DATABASE_0 if row.name == DATABASE_0_TAG else RangeKind.SHARED_TAG
-                patterns.setdefault((kind, row.over_ms if kind in FLUSHED_KINDS else 0), []).append(row.name)
-            elif row.kind == PREFIX and self._shard.namespaces.region_modes(row.name):
-                kind = RangeKind.PREFIX if ":" in row.name else RangeKind.SHARED_PREFIX
-                patterns.setdefault((kind, row.over_ms), []).append(row.name)
+        for record in records:
+            if record.kind == TAG:
+                kind = RangeKind.SHARED_DATABASE_0 if record.name == DATABASE_0_TAG else RangeKind.SHARED_TAG
+                patterns.setdefault((kind, record.over_ms if kind in FLUSHED_KINDS else 0), []).append(
+                    record.name
+                )
+            elif record.kind == PREFIX and self._shard.namespaces.region_modes(record.name):
+                kind = RangeKind.PREFIX if ":" in record.name else RangeKind.SHARED_PREFIX
+                patterns.setdefault((kind, record.over_ms), []).append(record.name)
 
         async def remove(kind: RangeKind, over_ms: int, names: list[str]) -> None:
             try:
                 await self._invalidations.invalidate_here(kind, names, self._left_ms(deadline), over_ms)
-            except ResourceExhausted:  # Waiting for other flushes to end would hold up all later rows.
+            except ResourceExhausted:  # Waiting for other flushes to end would hold up all later records.
                 if not over_ms:
                     raise
                 await remove(kind, 0, names)
 
         await asyncio.gather(*(remove(*group, names) for group, names in patterns.items()))
 
-    async def _share(self, rows: list[Row], held_in: int, deadline: int) -> None:
+    async def _share(self, records: list[OutboxRecord], held_in: int, deadline: int) -> None:
         current = self._members.ownership.configuration
-        have_all_held = all(record.joined <= held_in for record in current.records.values())
-        term = current.term if have_all_held and any(row.over_ms for row in rows) else held_in
-        await self._broadcast(Action.SHARE, rows, term, deadline)
+        have_all_held = all(member.joined <= held_in for member in current.records.values())
+        term = current.term if have_all_held and any(record.over_ms for record in records) else held_in
+        await self._broadcast(Action.SHARE, records, term, deadline)
 
-    async def _broadcast(self, action: Action, rows: list[Row], term: int, deadline: int) -> set[int]:
-        """Returns the positions of the rows that any member has refused."""
+    async def _broadcast(
+        self, action: Action, records: list[OutboxRecord], term: int, deadline: int
+    ) -> set[int]:
+        """Returns the positions of the records that any member has refused."""
         timeout_ms = attempt_ms(self._left_ms(deadline), MEMBER_TIMEOUT_MS // 2)
-        request = Request(action, self._outbox.region, rows)
-        responses = await self._members.broadcast(request, term, timeout_ms) if rows else []
+        request = Request(action, self._outbox.region, records)
+        responses = await self._members.broadcast(request, term, timeout_ms) if records else []
         return {position for response in responses for position in response.refused}
 
     def _left_ms(self, deadline: int) -> int:

@@ -1,4 +1,4 @@
-"""Keeps every row on the nodes that may have to send it, and reports a gap if that has failed."""
+"""Keeps every record on the nodes that may have to send it, and reports a gap if that has failed."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
+from cacheservice.node.outbox_records import GAP, REMOVAL, TAG, VALUE, OutboxRecord
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
-from cacheservice.node.region_messages import BATCH_ROWS, TIMEOUT_MS, Action, Request
-from cacheservice.node.region_rows import GAP, REMOVAL, TAG, VALUE, Row
+from cacheservice.node.region_messages import BATCH_RECORDS, TIMEOUT_MS, Action, Request
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
 from cacheservice.node.regions.outbox.backups import Backups
 from cacheservice.node.regions.outbox.outbox import Outbox, Slot
@@ -28,19 +28,28 @@ from cacheservice.ring import shared_ring
 
 PAUSE_SECONDS = 0.05
 TRIM_MS = 250
-TRIM_ROWS = 2_000
-"""While rows keep coming, replicas trim their copies after this time or so many rows.
+TRIM_RECORDS = 2_000
+"""While records keep coming, replicas trim their copies after this time or so many records.
 
-A trim is a call to each member. A failover repeats the rows that were acknowledged since the last one.
+A trim is a call to each member. A failover repeats the records that were acknowledged since the last one.
 """
 
 
-def _with_version(row: Row, version: int) -> Row:
-    return Row(row.kind, row.name, row.stamp, row.written, row.path, version, row.serial, row.known)
+def _with_version(record: OutboxRecord, version: int) -> OutboxRecord:
+    return OutboxRecord(
+        record.kind,
+        record.name,
+        record.stamp,
+        record.written,
+        record.path,
+        version,
+        record.serial,
+        record.known,
+    )
 
 
 class OutboxReplication:
-    """The row of a key is on the key's holders, and any other row on all members."""
+    """The record of a key is on the key's holders, and any other record on all members."""
 
     def __init__(
         self,
@@ -63,8 +72,8 @@ class OutboxReplication:
         self._primary = primary
         self._has_offers = has_offers
         self._on_progress = on_progress
-        self._strays: list[Row] = []
-        """Rows that the present primaries of their keys may lack."""
+        self._strays: list[OutboxRecord] = []
+        """The records that the present primaries of their keys may lack."""
         self._is_sharing = False
         self._trimmed: tuple[int, list[int], int] = (0, [], 0)
         """The term, the oldest serials and `Outbox.replicated` when the replicas last trimmed."""
@@ -99,29 +108,33 @@ class OutboxReplication:
     def term_began(self, before: Configuration) -> None:
         outbox, ownership, current = self._outbox, self._ownership, self._ownership.configuration
         outbox.horizon = self._clock.now_ms()
-        rows = self._strays + self._release_slots()
+        records = self._strays + self._release_slots()
         for primary in self.backups.primaries():
             is_same = current.records.get(primary) == before.records.get(primary)
-            copies = self.backups.rows_of(primary)
-            moved = [row for row in copies if not is_same or ownership.holders(row.name).primary != primary]
-            rows += self.backups.take(primary, moved)
-        rows.sort(key=lambda row: -row.version)
-        self._strays = [row for row in rows if not ownership.is_primary(row.name)]
-        for row in rows:
-            if ownership.is_primary(row.name):
-                self._adopt(row)
+            copies = self.backups.records_of(primary)
+            moved = [
+                record
+                for record in copies
+                if not is_same or ownership.holders(record.name).primary != primary
+            ]
+            records += self.backups.take(primary, moved)
+        records.sort(key=lambda record: -record.version)
+        self._strays = [record for record in records if not ownership.is_primary(record.name)]
+        for record in records:
+            if ownership.is_primary(record.name):
+                self._adopt(record)
         outbox.changed.set()
 
-    def accept(self, rows: Sequence[Row]) -> None:
-        """Adds another node's rows. Raises NotReady if this node may have reported that it has no backlog."""
-        keys = [row.name for row in rows if row.kind < TAG]
+    def accept(self, records: Sequence[OutboxRecord]) -> None:
+        """Adds another node's records. Raises NotReady if this node may have reported no backlog."""
+        keys = [record.name for record in records if record.kind < TAG]
         if keys and not self._ownership.may_serve(keys):
             raise NotReady("this node is not the primary of these keys")
-        for row in rows:
-            if row.kind < TAG:
-                self._adopt(row)
+        for record in records:
+            if record.kind < TAG:
+                self._adopt(record)
             else:
-                self._merge(row)
+                self._merge(record)
 
     def _has_losses(self) -> bool:
         return any(peer.losses for peer in self._outbox.peers)
@@ -137,17 +150,21 @@ class OutboxReplication:
             not in_sync or (is_restored and self._members.node_id in in_sync) for in_sync in holders
         )
 
-    def _release_slots(self) -> list[Row]:
-        """Removes and returns the rows of keys with another primary. Shares the others with new holders."""
+    def _release_slots(self) -> list[OutboxRecord]:
+        """Removes and returns the records of keys with another primary. Shares the rest with new holders."""
         outbox, released = self._outbox, []
         for slot in outbox.slots():
-            row, is_pending = slot.row, outbox.is_pending(slot)
-            if row.kind < TAG and not self._ownership.is_primary(row.name):
+            record, is_pending = slot.record, outbox.is_pending(slot)
+            if record.kind < TAG and not self._ownership.is_primary(record.name):
                 if is_pending:
-                    row = _with_version(row, 0) if row.kind == REMOVAL and not slot.is_committed else row
-                    released.append(row.reissued(0, outbox.known(slot)))
+                    record = (
+                        _with_version(record, 0)
+                        if record.kind == REMOVAL and not slot.is_committed
+                        else record
+                    )
+                    released.append(record.reissued(0, outbox.known(slot)))
                 outbox.remove(slot)
-            elif is_pending and (row.kind >= TAG or self._has_new_replica(row.name)):
+            elif is_pending and (record.kind >= TAG or self._has_new_replica(record.name)):
                 outbox.share(slot)
         return released
 
@@ -155,41 +172,42 @@ class OutboxReplication:
         holders = self._ownership.holders(key)
         return any(replica not in holders.in_sync for replica in holders.replicas)
 
-    def _adopt(self, row: Row) -> None:
-        """Takes over the row of a key whose primary this node now is, unless it has a later one."""
+    def _adopt(self, record: OutboxRecord) -> None:
+        """Takes over the record of a key whose primary this node now is, unless it has a later one."""
         shard, outbox = self._shard, self._outbox
-        self._ownership.drop_stale((row.name,))
-        if (slot := outbox.slot_of(row)) is not None:
-            is_current = row.version == shard.version(row.name) and not row.is_same(slot.row)
-            if not (is_current if row.kind == VALUE else row.stamp > slot.row.stamp):
+        self._ownership.drop_stale((record.name,))
+        if (slot := outbox.slot_of(record)) is not None:
+            is_current = record.version == shard.version(record.name) and not record.is_same(slot.record)
+            if not (is_current if record.kind == VALUE else record.stamp > slot.record.stamp):
                 return
-        if is_undone := self._is_undone(row):
-            row = _with_version(row, shard.next_version())
-            shard.remove(row.name, row.version)
-        lingers = shard.namespaces.of(row.name).regions is RegionMode.COPY
-        own = row.reissued(shard.version_above(row.stamp), row.known)
+        if is_undone := self._is_undone(record):
+            record = _with_version(record, shard.next_version())
+            shard.remove(record.name, record.version)
+        lingers = shard.namespaces.of(record.name).regions is RegionMode.COPY
+        own = record.reissued(shard.version_above(record.stamp), record.known)
         slot = outbox.add(own, self._clock.now_ms(), lingers)
         if is_undone or outbox.is_pending(slot):
             outbox.share(slot)
 
-    def _is_undone(self, row: Row) -> bool:
-        """Whether a failover may have kept another region's row, but lost its effect.
+    def _is_undone(self, record: OutboxRecord) -> bool:
+        """Whether a failover may have kept another region's record, but lost its effect.
 
-        In the outbox, such a row would pass for applied, so its sender's next attempt would change nothing.
+        In the outbox, such a record would pass for applied, so its sender's next attempt would change
+        nothing.
         """
-        return len(row.path) > 1 and not 0 < row.version <= self._shard.version(row.name)
+        return len(record.path) > 1 and not 0 < record.version <= self._shard.version(record.name)
 
-    def _merge(self, row: Row) -> None:
-        """Merges another member's copy of a row that all members hold. The higher stamp wins."""
+    def _merge(self, record: OutboxRecord) -> None:
+        """Merges another member's copy of a record that all members hold. The higher stamp wins."""
         outbox, now = self._outbox, self._clock.now_ms()
-        self._shard.version_above(row.stamp)
-        was_held = row.kind < GAP and outbox.end_hold(row.kind, row.name, row.version)
-        slot = outbox.slot_of(row)
-        if slot is None or row.stamp > slot.row.stamp:
-            outbox.queue(outbox.add(row, now))
-        elif row.stamp == slot.row.stamp:
-            outbox.acknowledge_all(row.path + row.known, slot, now)
-            if self._members.is_leader and set(outbox.known(slot)).difference(row.path, row.known):
+        self._shard.version_above(record.stamp)
+        was_held = record.kind < GAP and outbox.end_hold(record.kind, record.name, record.version)
+        slot = outbox.slot_of(record)
+        if slot is None or record.stamp > slot.record.stamp:
+            outbox.queue(outbox.add(record, now))
+        elif record.stamp == slot.record.stamp:
+            outbox.acknowledge_all(record.path + record.known, slot, now)
+            if self._members.is_leader and set(outbox.known(slot)).difference(record.path, record.known):
                 outbox.share(slot)
         elif was_held:
             outbox.horizon = now
@@ -204,66 +222,66 @@ class OutboxReplication:
                     queue.filled.set()
 
     def _remind(self) -> None:
-        """Shares some old rows again, in case the leader lacks them or their acknowledgement was lost."""
+        """Shares some old records again, in case the leader lacks them or their acknowledgement was lost."""
         now = self._clock.now_ms()
         if now - self._reminded_at >= TIMEOUT_MS and not self._members.is_leader:
             for peer in self._outbox.peers:
-                for slot, since in islice(peer.pending.items(), BATCH_ROWS):
-                    if slot.row.kind >= TAG and since < self._reminded_at:
+                for slot, since in islice(peer.pending.items(), BATCH_RECORDS):
+                    if slot.record.kind >= TAG and since < self._reminded_at:
                         self._outbox.share(slot)
             self._reminded_at = now
 
     async def _hand_over(self) -> None:
-        """Sends the strays to their primaries. A row whose key has no primary is lost."""
+        """Sends the strays to their primaries. A record whose key has no primary is lost."""
         while (strays := self._strays) and self._ownership.is_serving():
-            rows = strays[:BATCH_ROWS]
-            owned = [row for row in rows if self._ownership.holders(row.name).primary]
+            records = strays[:BATCH_RECORDS]
+            owned = [record for record in records if self._ownership.holders(record.name).primary]
             if (await self._members.route(Request(Action.SHARE, self._outbox.region, owned))).refused:
                 return
-            if len(owned) < len(rows):
+            if len(owned) < len(records):
                 self._outbox.lose(self._outbox.peers)
-            del strays[:BATCH_ROWS]  # A new term makes a new list, in which they remain.
+            del strays[:BATCH_RECORDS]  # A new term makes a new list, in which they remain.
 
     async def _publish_gaps(self) -> None:
-        """Turns the losses that this node has noticed into GAP rows on all members."""
+        """Turns the losses that this node has noticed into GAP records on all members."""
         outbox = self._outbox
         for peer in outbox.peers:
             if (losses := peer.losses) and not self._has_offers():
                 term = self._ownership.term
                 stamp = self._shard.version_above(await self._members.highest_version())
-                row = Row(GAP, peer.name, stamp, stamp, outbox.here)
-                await self._members.broadcast(Request(Action.SHARE, outbox.region, [row]), term)
+                record = OutboxRecord(GAP, peer.name, stamp, stamp, outbox.here)
+                await self._members.broadcast(Request(Action.SHARE, outbox.region, [record]), term)
                 peer.losses -= losses
                 peer.status.gaps += 1
 
     async def _share(self) -> None:
         outbox, self._is_sharing = self._outbox, True
         try:
-            for _ in range(0, len(outbox.unshared), BATCH_ROWS):
-                slots = list(islice(outbox.unshared, BATCH_ROWS))
-                await self._share_with_members([slot for slot in slots if slot.row.kind >= TAG])
-                await self._share_with_replicas([slot for slot in slots if slot.row.kind < TAG])
+            for _ in range(0, len(outbox.unshared), BATCH_RECORDS):
+                slots = list(islice(outbox.unshared, BATCH_RECORDS))
+                await self._share_with_members([slot for slot in slots if slot.record.kind >= TAG])
+                await self._share_with_replicas([slot for slot in slots if slot.record.kind < TAG])
         finally:
             self._is_sharing = False
 
     async def _share_with_members(self, slots: list[Slot]) -> None:
         outbox = self._outbox
-        rows = [slot.row.reissued(0, outbox.known(slot)) for slot in slots]
+        records = [slot.record.reissued(0, outbox.known(slot)) for slot in slots]
         for slot in slots:
             del outbox.unshared[slot]
         try:
-            if rows:
+            if records:
                 await self._members.broadcast(
-                    Request(Action.SHARE, outbox.region, rows), self._ownership.term
+                    Request(Action.SHARE, outbox.region, records), self._ownership.term
                 )
         except PeerUnreachable:
             outbox.unshared.update(dict.fromkeys(slots))
             raise
 
     async def _share_with_replicas(self, slots: list[Slot]) -> None:
-        """Commits the present state of the keys with their rows. A failure makes them `unshared` again."""
+        """Commits the present state of the keys with their records. A failure makes them `unshared` again."""
         unshared = self._outbox.unshared
-        due = (slot for slot in slots if slot in unshared and self._ownership.may_serve((slot.row.name,)))
+        due = (slot for slot in slots if slot in unshared and self._ownership.may_serve((slot.record.name,)))
         for changes, _ in batches(map(self._confirmation, due)):
             budget = RequestBudget(self._clock, self._clock.now_ms() + MEMBER_TIMEOUT_MS, 0)
             await resolve(self._primary.commit(budget, changes))
@@ -271,22 +289,22 @@ class OutboxReplication:
 
     def _confirmation(self, slot: Slot) -> Change:
         del self._outbox.unshared[slot]
-        change = merging.confirmation(self._shard, slot.row.name)
-        change.carry(slot.row)
+        change = merging.confirmation(self._shard, slot.record.name)
+        change.carry(slot.record)
         return change
 
     async def _trim(self) -> None:
-        """Tells the replicas which rows are done. Lost rows are not, until all nodes know of the gap."""
+        """Tells the replicas which records are done. Lost ones are not, until all nodes know of the gap."""
         outbox, term = self._outbox, self._ownership.term
         serials = [outbox.oldest_serial(peer) for peer in outbox.peers]
         state = term, serials, outbox.replicated
         now, added = self._clock.now_ms(), outbox.replicated - self._trimmed[2]
-        is_due = now - self._trimmed_at >= TRIM_MS or added >= TRIM_ROWS or not any(serials)
+        is_due = now - self._trimmed_at >= TRIM_MS or added >= TRIM_RECORDS or not any(serials)
         if is_due and state != self._trimmed and not self._has_losses():
             version = self._shard.next_version()
-            rows = [
-                Row(GAP, peer.name, 0, 0, outbox.here, serial=serials[peer.index] or version)
+            records = [
+                OutboxRecord(GAP, peer.name, 0, 0, outbox.here, serial=serials[peer.index] or version)
                 for peer in outbox.peers
             ]
-            await self._members.broadcast(Request(Action.TRIM, outbox.region, rows), term)
+            await self._members.broadcast(Request(Action.TRIM, outbox.region, records), term)
             self._trimmed, self._trimmed_at = state, now

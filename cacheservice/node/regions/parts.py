@@ -6,30 +6,32 @@ from collections.abc import Sequence
 
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.operations import Change
-from cacheservice.node.region_rows import Row
+from cacheservice.node.outbox_records import OutboxRecord
 
 
 class Part:
-    """The rows of one primary, with their entries."""
+    """The records of one primary, with their entries."""
 
     def __init__(self) -> None:
-        self.rows: list[Row] = []
+        self.records: list[OutboxRecord] = []
         self.entries: list[Change] = []
         self.positions: list[int] = []
-        """The position of each row in the whole request."""
+        """The position of each record in the whole request."""
 
 
-def by_primary(ownership: Ownership, rows: Sequence[Row], entries: Sequence[Change]) -> dict[str, Part]:
-    """Returns the parts by node id. The rows of keys without a primary are under ""."""
+def by_primary(
+    ownership: Ownership, records: Sequence[OutboxRecord], entries: Sequence[Change]
+) -> dict[str, Part]:
+    """Returns the parts by node id. The records of keys without a primary are under ""."""
     parts: dict[str, Part] = {}
     unassigned = {entry.key: entry for entry in entries}
-    for position, row in enumerate(rows):
-        primary = ownership.primary_of(row.name)
+    for position, record in enumerate(records):
+        primary = ownership.primary_of(record.name)
         part = parts.get(primary)
         if part is None:
             part = parts[primary] = Part()
-        part.rows.append(row)
+        part.records.append(record)
         part.positions.append(position)
-        if row.name in unassigned:
-            part.entries.append(unassigned.pop(row.name))
+        if record.name in unassigned:
+            part.entries.append(unassigned.pop(record.name))
     return parts

@@ -18,9 +18,10 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.operations import Change
+from cacheservice.node.outbox_records import GAP, TAG, WARMING, OutboxRecord
 from cacheservice.node.primary import Primary
 from cacheservice.node.region_messages import (
-    BATCH_ROWS,
+    BATCH_RECORDS,
     TIMEOUT_MS,
     Action,
     PeerStatus,
@@ -29,7 +30,6 @@ from cacheservice.node.region_messages import (
     Request,
     Response,
 )
-from cacheservice.node.region_rows import GAP, TAG, WARMING, Row
 from cacheservice.node.regions.arrival import Arrival, removal
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.calls import Link, Members
@@ -50,7 +50,7 @@ INVALIDATIONS_PER_BATCH = 32
 UNSENT_MS = 1_000
 MAX_PATH = 7
 MAX_UNLISTED = 8
-"""Number of regions that rows may name although they are no peers, as after the removal of one."""
+"""Number of regions that records may name although they are no peers, as after the removal of one."""
 
 
 class Regions(ClusterObserver):
@@ -103,14 +103,14 @@ class Regions(ClusterObserver):
                 self._authority,
                 link,
                 queue,
-                max_rows,
+                max_records,
                 may_send,
                 ownership.is_cluster_stopping,
                 warming.begin,
             )
             for link in links.values()
-            for queue, max_rows, may_send in (
-                (link.peer.keys, BATCH_ROWS, ownership.is_serving),
+            for queue, max_records, may_send in (
+                (link.peer.keys, BATCH_RECORDS, ownership.is_serving),
                 (link.peer.others, INVALIDATIONS_PER_BATCH, lambda: members.is_leader),
             )
         ]
@@ -137,7 +137,7 @@ class Regions(ClusterObserver):
         is_restored = is_first and has_disk and not self.was_empty
         is_new_handoff = self._ownership.joined > 0 and (is_restored or current.handoff != before.handoff)
         is_lost = is_new_handoff and self.outbox_replication.has_lost_holders(is_restored=is_restored)
-        # Rows are known to be lost only if a link was behind. Mere doubt must not empty the other regions.
+        # Records are known to be lost only if a link was behind. Mere doubt must not empty the other regions.
         has_stopped = is_restored and self._agreement.recovered.restored == FINAL
         behind = [peer for peer in self.outbox.peers if has_stopped or peer.name in current.unsent_to]
         if is_lost and behind:
@@ -171,8 +171,8 @@ class Regions(ClusterObserver):
     @property
     def is_empty(self) -> bool:
         """Whether this node knows that it holds no change that another region lacks, even as a replica."""
-        has_rows = self.outbox_replication.backups.size or any(each.rows for each in self.status())
-        return (self._has_joined or self.was_empty) and not (has_rows or self.has_backlog)
+        has_records = self.outbox_replication.backups.size or any(each.records for each in self.status())
+        return (self._has_joined or self.was_empty) and not (has_records or self.has_backlog)
 
     def unsent_to(self) -> frozenset[str]:
         """Returns the regions that have lacked a change of this node for UNSENT_MS.
@@ -203,14 +203,14 @@ class Regions(ClusterObserver):
             if request.action is Action.PULL:
                 return await self._warming.serve(request)
             if is_for_all:
-                response = Response(await self._invalidations.apply(request.rows, timeout_ms))
+                response = Response(await self._invalidations.apply(request.records, timeout_ms))
             else:
                 response = await self._members.route(request, timeout_ms // 2)
         except PeerUnreachable as failure:
             raise NotReady(str(failure)) from None
         if request.action is Action.DELIVER:
             await self._authority.outwait_deposed()
-            peer.status.received += len(request.rows) - len(response.refused)
+            peer.status.received += len(request.records) - len(response.refused)
         return response
 
     async def handle_member(self, sender: str, request: Request, term: int, timeout_ms: int) -> Response:
@@ -218,21 +218,25 @@ class Regions(ClusterObserver):
         # A trim stores nothing, so a stopping cluster accepts it. That spares it a gap at its next start.
         if request.action is not Action.TRIM or term != self._ownership.term:
             self._agreement.admit(sender, term)
-        rows = request.rows
+        records = request.records
         match request.action:
             case Action.PULL:
                 if self._ownership.configuration.may_be_split:
                     raise NotReady("the cluster may be split by a partition")
                 return self._warming.page(request.cursor)
             case Action.HOLD:
-                return Response([position for position, row in enumerate(rows) if not self._hold(row)])
+                return Response(
+                    [position for position, record in enumerate(records) if not self._hold(record)]
+                )
             case Action.SHARE:
-                self.outbox_replication.accept(rows)
-                for row in rows:
-                    if row.kind == GAP:
-                        self._comparison.end(row)
+                self.outbox_replication.accept(records)
+                for record in records:
+                    if record.kind == GAP:
+                        self._comparison.end(record)
             case Action.TRIM:
-                self.outbox_replication.backups.trim(sender, {row.name: row.serial for row in rows})
+                self.outbox_replication.backups.trim(
+                    sender, {record.name: record.serial for record in records}
+                )
             case _:
                 refused = await self._execute_as_primary(request, timeout_ms)
                 return Response(refused, {self._agreement.process: self._clock.now_ms()})
@@ -244,20 +248,20 @@ class Regions(ClusterObserver):
         return self.outbox.by_name[region]
 
     def _check(self, request: Request) -> bool:
-        """Rejects what no region sends. Returns whether the rows concern all nodes."""
+        """Rejects what no region sends. Returns whether the records concern all nodes."""
         if request.action > Action.PULL:
             raise InvalidArgument.of("action", "DELIVER, COMPARE or PULL", request.action.name)
-        kinds = {row.kind for row in request.rows}
+        kinds = {record.kind for record in request.records}
         is_for_all = max(kinds, default=0) >= TAG
         if is_for_all and (min(kinds) < TAG or WARMING in kinds or request.action is not Action.DELIVER):
-            raise InvalidArgument.of("rows", "all of keys, or all invalidations and gaps", "others")
-        named = {row.name for row in request.rows if row.kind == GAP} if is_for_all else set()
-        for path in {row.path for row in request.rows}:
+            raise InvalidArgument.of("records", "all of keys, or all invalidations and gaps", "others")
+        named = {record.name for record in request.records if record.kind == GAP} if is_for_all else set()
+        for path in {record.path for record in request.records}:
             if len(path) > MAX_PATH:
-                raise InvalidArgument.of("rows.path", f"at most {MAX_PATH} regions", str(len(path)))
+                raise InvalidArgument.of("records.path", f"at most {MAX_PATH} regions", str(len(path)))
             if path[-1] != request.region or self.outbox.region in path:
                 bound = f"a path that ends at {request.region} and avoids {self.outbox.region}"
-                raise InvalidArgument.of("rows.path", bound, ", ".join(path))
+                raise InvalidArgument.of("records.path", bound, ", ".join(path))
             named.update(path)
         self._admit_regions(named)
         return is_for_all
@@ -267,31 +271,33 @@ class Regions(ClusterObserver):
         unlisted = self._unlisted | named.difference(self.outbox.by_name, self.outbox.here)
         if len(unlisted) > MAX_UNLISTED:
             bound = f"of at most {MAX_UNLISTED} regions that the setting regions does not list"
-            raise InvalidArgument.of("rows", bound, str(len(unlisted)))
+            raise InvalidArgument.of("records", bound, str(len(unlisted)))
         self._unlisted = unlisted
 
-    def _hold(self, row: Row) -> bool:
+    def _hold(self, record: OutboxRecord) -> bool:
         """Returns False for a gap that this node has not repaired yet."""
-        if row.kind >= GAP:
-            return self._comparison.request(row)
-        self.outbox.hold(row, self._clock.now_ms() + row.serial)
+        if record.kind >= GAP:
+            return self._comparison.request(record)
+        self.outbox.hold(record, self._clock.now_ms() + record.serial)
         return True
 
     async def _execute_as_primary(self, request: Request, timeout_ms: int) -> list[int]:
-        """Returns the positions of the refused rows."""
-        shard, rows, now = self._shard, request.rows, self._clock.now_ms()
-        if not self._ownership.may_serve([row.name for row in rows]):
+        """Returns the positions of the refused records."""
+        shard, records, now = self._shard, request.records, self._clock.now_ms()
+        if not self._ownership.may_serve([record.name for record in records]):
             raise NotReady("this node is not the primary of these keys")
         if request.action is Action.COMPARE:
-            return [position for position, row in enumerate(rows) if differs(shard, row, now)]
+            return [position for position, record in enumerate(records) if differs(shard, record, now)]
         if (refusal := self._ownership.refusal()) is not None:
             raise refusal
         if request.region == self.outbox.region:  # The removals of a comparison, which do not travel.
-            return await self._commit([removal(shard, row.name, now) for row in rows], now + timeout_ms)
+            return await self._commit(
+                [removal(shard, record.name, now) for record in records], now + timeout_ms
+            )
         read_at = request.clocks.get(self._agreement.process, UNNEEDED)
         is_suspect = any(request.region not in path for path in self._comparison.paths())
         arrival = Arrival(shard, self.outbox, self._peer(request.region), read_at, now, is_suspect)
-        arrival.apply(rows, request.entries, request.action is Action.FILL)
+        arrival.apply(records, request.entries, request.action is Action.FILL)
         if request.action is Action.DELIVER and self._ownership.configuration.may_be_split:
             for change in arrival.changes:
                 change.mark_replacing()
@@ -309,7 +315,7 @@ class Regions(ClusterObserver):
         now, warming = self._clock.now_ms(), self._warming.pending(peer.name)
         return replace(
             peer.status,
-            rows=len(peer.pending) - (warming is not None),
+            records=len(peer.pending) - (warming is not None),
             queued_bytes=peer.size - (warming.size if warming else 0),
             lag_ms=now - next((since for slot, since in peer.pending.items() if slot is not warming), now),
             has_gap=self.outbox.compared_at(peer) == PENDING,

@@ -1,4 +1,4 @@
-"""Sends the rows of a queue to their region, until it has acknowledged them."""
+"""Sends the records of a queue to their region, until it has acknowledged them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.outbox_records import GAP
 from cacheservice.node.region_messages import Action, Request
-from cacheservice.node.region_rows import GAP
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import Batch
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link
@@ -18,11 +18,11 @@ from cacheservice.node.shard.shard import Shard
 MAX_IN_FLIGHT = 32
 MAX_BYTES_IN_FLIGHT = 4 << 20
 BATCHES_PER_ROUND_TRIP = 4
-"""A message costs far more than a row, so rows are collected for a part of the round trip."""
+"""A message costs far more than a record, so records are collected for a part of the round trip."""
 MIN_SPACING_SECONDS = 0.015
 MAX_SPACING_SECONDS = 0.04
 MIN_DEFERRAL_SECONDS = 0.025
-"""Refused rows are sent again after a quarter of their age, from this time up to RETRY_SECONDS."""
+"""Refused records are sent again after a quarter of their age, from this time up to RETRY_SECONDS."""
 
 
 class Sender:
@@ -36,7 +36,7 @@ class Sender:
         authority: Authority,
         link: Link,
         queue: Queue,
-        max_rows: int,
+        max_records: int,
         may_send: Callable[[], bool],
         is_stopping: Callable[[], bool],
         on_compared: Callable[[str], None],
@@ -44,7 +44,7 @@ class Sender:
         """`on_compared` is called with the region's name when it has acknowledged a gap.
 
         While the cluster `is_stopping`, no node can take over, and none can count on its read lease. Each
-        then sends its rows without values, which is safe whatever it has missed.
+        then sends its records without values, which is safe whatever it has missed.
         """
         self._shard = shard
         self._clock = clock
@@ -53,7 +53,7 @@ class Sender:
         self._link = link
         self._peer = link.peer
         self._queue = queue
-        self._max_rows = max_rows
+        self._max_records = max_records
         self._may_send = may_send
         self._is_stopping = is_stopping
         self._on_compared = on_compared
@@ -69,13 +69,13 @@ class Sender:
                     await queue.filled.wait()
                 batch, clocks = Batch(self._shard, self._outbox, self._peer), self._link.clocks()
                 with_values = self._authority.may_send_values() and not self._is_stopping()
-                batch.fill(queue, self._max_rows, self._clock.now_ms(), with_values)
+                batch.fill(queue, self._max_records, self._clock.now_ms(), with_values)
                 self._in_flight.add(batch)
                 deliveries.create_task(self._deliver(batch, clocks))
                 await asyncio.sleep(0 if queue.slots else self._spacing_seconds())
 
     def _spacing_seconds(self) -> float:
-        """Returns the pause after a batch that has emptied the queue. It adds to the next rows' lag."""
+        """Returns the pause after a batch that has emptied the queue. It adds to the next records' lag."""
         share = self._round_trip_ms / 1_000 / BATCHES_PER_ROUND_TRIP
         return min(MAX_SPACING_SECONDS, max(MIN_SPACING_SECONDS, share))
 
@@ -86,24 +86,25 @@ class Sender:
 
     async def _deliver(self, batch: Batch, clocks: dict[int, int]) -> None:
         await self._authority.outwait_deposed()
-        peer, rows, sent_at = self._peer, batch.rows, self._clock.now_ms()
+        peer, records, sent_at = self._peer, batch.records, self._clock.now_ms()
         try:
             response = await self._link.call(
-                Request(Action.DELIVER, self._outbox.region, rows, batch.entries, clocks)
+                Request(Action.DELIVER, self._outbox.region, records, batch.entries, clocks)
             )
         except PeerUnreachable:
-            again = batch.conclude(range(len(rows)), self._clock.now_ms())
+            again = batch.conclude(range(len(records)), self._clock.now_ms())
             await asyncio.sleep(RETRY_SECONDS)
             self._end(batch)
         else:
             now = self._clock.now_ms()
             self._round_trip_ms = now - sent_at
             again = batch.conclude(response.refused, now)
-            peer.status.sent += len(rows) - len(again)
+            peer.status.sent += len(records) - len(again)
             peer.status.deferred += len(again)
             self._end(batch)
             if self._queue is peer.others and any(
-                row.kind == GAP and position not in response.refused for position, row in enumerate(rows)
+                record.kind == GAP and position not in response.refused
+                for position, record in enumerate(records)
             ):
                 self._on_compared(peer.name)
             if again:

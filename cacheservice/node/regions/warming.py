@@ -10,8 +10,8 @@ from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, bytes_in
-from cacheservice.node.region_messages import BATCH_BYTES, BATCH_ROWS, Action, Cursor, Request, Response
-from cacheservice.node.region_rows import VALUE, WARMING, Row
+from cacheservice.node.outbox_records import VALUE, WARMING, OutboxRecord
+from cacheservice.node.region_messages import BATCH_BYTES, BATCH_RECORDS, Action, Cursor, Request, Response
 from cacheservice.node.regions.batch import may_leave, valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Slot
@@ -23,7 +23,7 @@ PARTS = (1 / 16, 1 / 4, 1.0)
 """The hottest fractions of the entries, in the order of pulling. They overlap, because ranks change."""
 MAX_ENTRY_BYTES = 2 << 20
 """Larger entries are not pulled, so that a response fits into the smallest message limit of any node."""
-PULL_ROWS = 8_000
+PULL_RECORDS = 8_000
 PULL_BYTES = 1 << 20
 PULL_MS = 500
 """Pages are added to a response until it has reached one of these, because each takes a long round trip."""
@@ -34,7 +34,7 @@ def _size_of(page: Response) -> int:
 
 
 class Warming:
-    """The leader pulls while a WARMING row is pending. Its successor begins anew."""
+    """The leader pulls while a WARMING record is pending. Its successor begins anew."""
 
     def __init__(
         self,
@@ -52,13 +52,15 @@ class Warming:
         self._ownership = members.ownership
         self._links = links
         self._bytes_per_second = bytes_per_second
-        self._cursors: dict[str, tuple[Row, Cursor]] = {}
+        self._cursors: dict[str, tuple[OutboxRecord, Cursor]] = {}
 
     def begin(self, region: str) -> None:
         """Asks the leader to pull from the region, from the start even if it is pulling already."""
         if self._bytes_per_second and RegionMode.COPY in self._shard.namespaces.region_modes():
             outbox, stamp = self._outbox, self._shard.next_version()
-            outbox.share(outbox.add(Row(WARMING, region, stamp, stamp, outbox.here), self._clock.now_ms()))
+            outbox.share(
+                outbox.add(OutboxRecord(WARMING, region, stamp, stamp, outbox.here), self._clock.now_ms())
+            )
 
     def pending(self, region: str) -> Slot | None:
         slot = self._outbox.find(WARMING, region, self._outbox.region)
@@ -81,27 +83,27 @@ class Warming:
         )
 
     async def _pull(self, link: Link, slot: Slot) -> None:
-        outbox, region, row = self._outbox, link.peer.name, slot.row
-        begun, cursor = self._cursors.get(region, (row, Cursor()))
-        cursor = cursor if begun is row else Cursor()
+        outbox, region, record = self._outbox, link.peer.name, slot.record
+        begun, cursor = self._cursors.get(region, (record, Cursor()))
+        cursor = cursor if begun is record else Cursor()
         readings = await self._members.broadcast(Request(Action.FILL, region), self._ownership.term)
         clocks = {process: time for each in readings for process, time in each.clocks.items()}
         page = await link.call(Request(Action.PULL, outbox.region, cursor=cursor))
         if not await self._fill(region, page.entries, clocks):
             await asyncio.sleep(RETRY_SECONDS)
         elif page.cursor is not None:
-            self._cursors[region] = row, page.cursor
-        elif slot.row is row:
+            self._cursors[region] = record, page.cursor
+        elif slot.record is record:
             outbox.acknowledge(link.peer, slot, self._clock.now_ms())
             outbox.share(slot)
         await asyncio.sleep(_size_of(page) / self._bytes_per_second if self._bytes_per_second else 0)
 
     async def _fill(self, region: str, entries: Sequence[Change], clocks: Mapping[int, int]) -> bool:
         """Passes the entries to their primaries. Returns False if any was refused."""
-        for start in range(0, len(entries), BATCH_ROWS):
-            part = entries[start : start + BATCH_ROWS]
-            rows = [Row(VALUE, each.key, each.version, each.version, (region,)) for each in part]
-            if (await self._members.route(Request(Action.FILL, region, rows, part, clocks))).refused:
+        for start in range(0, len(entries), BATCH_RECORDS):
+            part = entries[start : start + BATCH_RECORDS]
+            records = [OutboxRecord(VALUE, each.key, each.version, each.version, (region,)) for each in part]
+            if (await self._members.route(Request(Action.FILL, region, records, part, clocks))).refused:
                 return False
         return True
 
@@ -113,7 +115,7 @@ class Warming:
             page = await self._fetch_page(request.region, cursor)
             entries += page.entries
             size += _size_of(page)
-            is_full = len(entries) >= PULL_ROWS or size >= PULL_BYTES or self._clock.now_ms() >= until
+            is_full = len(entries) >= PULL_RECORDS or size >= PULL_BYTES or self._clock.now_ms() >= until
             if is_full or page.cursor is None or page.cursor.part != cursor.part:
                 return Response(entries=entries, cursor=page.cursor)
             cursor = page.cursor
@@ -147,7 +149,7 @@ class Warming:
             packed = valid_entry(self._shard, key, now) if self._may_travel(key) else None
             if packed is not None and len(packed) <= MAX_ENTRY_BYTES and may_leave(self._shard, key, packed):
                 size += len(key) + len(packed)
-                if len(entries) == BATCH_ROWS or (entries and size > BATCH_BYTES):
+                if len(entries) == BATCH_RECORDS or (entries and size > BATCH_BYTES):
                     return Response(entries=entries, cursor=cursor._replace(offset=offset))
                 entries.append(Change(key, version_of(packed), packed))
         return Response(entries=entries, cursor=cursor._replace(position=segment[0], offset=0))
@@ -156,6 +158,6 @@ class Warming:
         slot = self._outbox.values.get(key)
         return (
             self._shard.namespaces.of(key).regions is RegionMode.COPY
-            and (slot is None or slot.is_committed or len(slot.row.path) > 1)
+            and (slot is None or slot.is_committed or len(slot.record.path) > 1)
             and self._ownership.may_serve((key,))
         )

@@ -164,7 +164,7 @@ class Replicator:
                     self._shard.leases.may_exist = True  # On a replica, which must be told of its end.
                 # The key may have been written again since, and that state includes this write.
                 changes[row] = merging.confirmation(self._shard, change.key)
-                changes[row].carry(change.row)
+                changes[row].carry(change.outbox_record)
                 if change.replaces:
                     changes[row].mark_replacing()
                 if isinstance(write.acks[row], int):

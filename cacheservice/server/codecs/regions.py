@@ -7,9 +7,9 @@ from collections.abc import Sized
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import Change
+from cacheservice.node.outbox_records import PREFIX, TAG, WARMING
 from cacheservice.node.region_messages import Action, Cursor, Request, Response
-from cacheservice.node.region_rows import PREFIX, TAG, WARMING
-from cacheservice.server.codecs import decode, region_rows, replication
+from cacheservice.server.codecs import decode, outbox_records, replication
 from cacheservice.server.codecs.columns import are_plain, listed
 from cacheservice.v1 import peer_pb2
 
@@ -18,29 +18,29 @@ def request_to_proto(request: Request, now: int) -> peer_pb2.RegionRequest:
     message = peer_pb2.RegionRequest(
         action=request.action,
         region=request.region,
-        names=[row.name for row in request.rows],
+        names=[record.name for record in request.records],
         clocks=request.clocks,
         cursor=_cursor_to_proto(request.cursor if request.action is Action.PULL else None),
     )
-    region_rows.fill(message.rows, request.rows)
+    outbox_records.fill(message.records, request.records)
     replication.fill(message.entries, request.entries, now)
     return message
 
 
 def request_from_proto(message: peer_pb2.RegionRequest, now: int, bounds: decode.Bounds) -> Request:
-    """An entry that violates `bounds` is left out, so that its row only removes the older one."""
+    """An entry that violates `bounds` is left out, so that its record only removes the older one."""
     if not 1 <= message.action <= len(Action):
         raise InvalidArgument.of("action", f"1 to {len(Action)}", str(message.action))
     _check_sizes(names=message.names, clocks=message.clocks)
     names = listed(message.names)
-    rows = list(filter(None, region_rows.from_proto(message.rows, names, WARMING)))
-    if len(rows) != len(names):
-        raise InvalidArgument.of("rows", f"as many as names, {len(names)}", str(len(rows)))
-    for row in rows if names and not are_plain(names) else ():
-        if row.name or row.kind not in (TAG, PREFIX):
-            decode.key_(row.name, "names")
+    records = list(filter(None, outbox_records.from_proto(message.records, names, WARMING)))
+    if len(records) != len(names):
+        raise InvalidArgument.of("records", f"as many as names, {len(names)}", str(len(records)))
+    for record in records if names and not are_plain(names) else ():
+        if record.name or record.kind not in (TAG, PREFIX):
+            decode.key_(record.name, "names")
     entries, cursor = _entries(message.entries, now, bounds), _cursor(message.cursor)
-    return Request(Action(message.action), message.region, rows, entries, dict(message.clocks), cursor)
+    return Request(Action(message.action), message.region, records, entries, dict(message.clocks), cursor)
 
 
 def response_to_proto(response: Response, now: int) -> peer_pb2.RegionResponse:

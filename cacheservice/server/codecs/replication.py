@@ -15,9 +15,9 @@ from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark, LeaseState
-from cacheservice.node.region_rows import REMOVAL
+from cacheservice.node.outbox_records import REMOVAL
 from cacheservice.node.shard.leases import MAX_EARLIER_TOKENS, version_in
-from cacheservice.server.codecs import decode, region_rows
+from cacheservice.server.codecs import decode, outbox_records
 from cacheservice.server.codecs.columns import are_between, are_no_longer, are_plain, dictionaries_in, listed
 from cacheservice.store import (
     CompressedEntry,
@@ -54,9 +54,9 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
     other_positions: list[int] = []
     fresh = dead_before(now + 1)
     entries = Change.whole_entries(changes)
-    has_rows = False
+    has_records = False
     for position, change in enumerate(changes):
-        has_rows = has_rows or change.row is not None
+        has_records = has_records or change.outbox_record is not None
         if change.replaces:
             message.replacing.append(position)
         if (group := change.group) is not None:
@@ -83,8 +83,8 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
             _fill_entry(add(), changes[position], now)
     if any(change.completions for change in changes):
         message.completions.extend([change.completions for change in changes])
-    if has_rows:
-        region_rows.fill(message.region_rows, [change.row for change in changes])
+    if has_records:
+        outbox_records.fill(message.outbox_records, [change.outbox_record for change in changes])
     if not plain:
         return
     values, created, expires = unpack_all_plain(plain)
@@ -115,12 +115,12 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
         change = changes[lease.position]
         if change is not None:
             change.lease = state
-    if batch.HasField("region_rows"):
+    if batch.HasField("outbox_records"):
         keys = ["" if change is None else change.key for change in changes]
-        for position, carried in enumerate(region_rows.from_proto(batch.region_rows, keys, REMOVAL)):
+        for position, carried in enumerate(outbox_records.from_proto(batch.outbox_records, keys, REMOVAL)):
             change = changes[position]
             if change is not None:
-                change.row = carried
+                change.outbox_record = carried
     for position in listed(batch.replacing):
         if position >= len(changes):
             raise InvalidArgument.of("copies.replacing", f"below {len(changes)}", str(position))
@@ -350,7 +350,7 @@ class ReplicaCompressor:
                     completions=change.completions,
                     lease=change.lease,
                     group=change.group,
-                    row=change.row,
+                    outbox_record=change.outbox_record,
                     replaces=change.replaces,
                 )
                 positions.append(position)
@@ -441,6 +441,6 @@ class ReplicaDecompressor:
             completions=change.completions,
             lease=change.lease,
             group=change.group,
-            row=change.row,
+            outbox_record=change.outbox_record,
             replaces=change.replaces,
         )

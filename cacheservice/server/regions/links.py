@@ -157,7 +157,7 @@ async def flush(regions: Regions, deadline: Callable[[], float]) -> None:
         return ", ".join(
             each.region
             for each in regions.status()
-            if each.has_gap or (each.rows and each.lag_ms >= waited_ms)
+            if each.has_gap or (each.records and each.lag_ms >= waited_ms)
         )
 
     def may_wait(seconds: float) -> bool:

@@ -36,7 +36,7 @@ def region_stats(node: Node) -> list[RegionStats]:
             state=_state(peer),
             error=peer.error,
             lag_seconds=peer.lag_ms / 1_000,
-            queued_changes=peer.rows,
+            queued_changes=peer.records,
             queued_bytes=peer.queued_bytes,
             **{field: getattr(peer, field) for field, _, _ in _COUNTERS},
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from cacheservice.node.invalidation import coordination
-from cacheservice.node.region_rows import Row
+from cacheservice.node.outbox_records import OutboxRecord
 from cacheservice.node.regions import regions
 from cacheservice.node.regions.arrival import Arrival
 from cacheservice.node.regions.authority import Authority
@@ -28,7 +28,7 @@ class Mutant(NamedTuple):
 
 MUTANTS = {
     "removals-win": Mutant(Arrival, "_crosses_removal", False, "calm"),
-    "higher-version-wins": Mutant(Row, "outranks", True, "calm"),
+    "higher-version-wins": Mutant(OutboxRecord, "outranks", True, "calm"),
     "crossing-is-noticed": Mutant(Arrival, "_had_applied", True, "calm"),
     "messages-expire": Mutant(Arrival, "_is_timely", True, "disorder"),
     "touches-yield": Mutant(Recorder, "_keeps_value", False, "races"),
@@ -39,11 +39,11 @@ MUTANTS = {
     "overflow-is-a-gap": Mutant(Outbox, "lose", None, "overflow"),
     "gaps-refuse-values": Mutant(Outbox, "compared_at", UNNEEDED, "overflow"),
     "gaps-are-compared": Mutant(regions, "differs", False, "overflow"),
-    "replicas-keep-rows": Mutant(Backups, "record", None, "kill"),
-    "rows-are-handed-on": Mutant(OutboxReplication, "_adopt", None, "ring"),
-    "lost-rows-are-a-gap": Mutant(OutboxReplication, "has_lost_holders", False, "lost-holders"),
+    "replicas-keep-records": Mutant(Backups, "record", None, "kill"),
+    "records-are-handed-on": Mutant(OutboxReplication, "_adopt", None, "ring"),
+    "lost-records-are-a-gap": Mutant(OutboxReplication, "has_lost_holders", False, "lost-holders"),
     "one-death-is-no-gap": Mutant(OutboxReplication, "has_lost_holders", True, "kill"),
-    "adopted-rows-are-applied": Mutant(OutboxReplication, "_is_undone", False, "deposed"),
+    "adopted-records-are-applied": Mutant(OutboxReplication, "_is_undone", False, "deposed"),
     "halves-send-no-values": Mutant(Authority, "may_send_values", True, "halves"),
     "leases-are-outwaited": Mutant(Authority, "term_began", None, "paused"),
     "warming": Mutant(Warming, "begin", None, "warming"),

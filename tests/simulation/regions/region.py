@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
+from cacheservice.node.outbox_records import PREFIX, REMOVAL, TAG
 from cacheservice.node.region_messages import PeerStatus, RegionsConfig, Request, Response
-from cacheservice.node.region_rows import PREFIX, REMOVAL, TAG
 from cacheservice.store.entry import shifted
 from tests.simulation.regions.history import History
 from tests.simulation.virtual_time import now
@@ -62,9 +62,9 @@ class Region(World):
         self.region_transport = self
         self.uptime_ms = self.rng.randrange(10_000_000)
         self.links = {peer: Link(self.rng.choice((0.002, 0.08, 0.08, 0.15))) for peer in config.peers}
-        self.rows_sent = 0
+        self.records_sent = 0
         self._applied_removals: set[tuple[str, int, str, int]] = set()
-        """Rows and entries in all messages to other regions."""
+        """Records and entries in all messages to other regions."""
         self.last_arrival = 0.0
         """When all messages that this region has sent will have arrived."""
         self._everywhere = everywhere
@@ -119,10 +119,10 @@ class Region(World):
 
         def respond(task: asyncio.Task[Response] | None) -> None:
             response = None if task is None or task.cancelled() or task.exception() else task.result()
-            if request.rows and not (response and not response.refused):
+            if request.records and not (response and not response.refused):
                 peer.note(f"refuses {response.refused if response else 'all'} of {label}")
             if response is not None:
-                peer.rows_sent += len(response.entries)
+                peer.records_sent += len(response.entries)
                 self._record_removals(region, request, response, sent)
             for delay in peer._delays(self.name, deadline):
                 arrived = response and _rebased(response, peer, self, delay)
@@ -133,14 +133,14 @@ class Region(World):
                 host = peer.rng.choice(hosts)
                 assert host.node.regions is not None
                 peer.note(
-                    f"{host.node_id} gets {label}: {request.rows} {[each.key for each in request.entries]}"
+                    f"{host.node_id} gets {label}: {request.records} {[each.key for each in request.entries]}"
                 )
                 host.spawn(host.node.regions.handle(arrived, timeout_ms)).add_done_callback(respond)
             else:
                 respond(None)
 
         sent, label = now(), f"{request.action.name} from {self.name} at {now():.4f}"
-        self.rows_sent += len(request.rows)
+        self.records_sent += len(request.records)
         if self.links[region].refuses:
             deadline = now() + self.links[region].delay
         else:
@@ -154,12 +154,16 @@ class Region(World):
         return response
 
     def _record_removals(self, region: str, request: Request, response: Response, sent: float) -> None:
-        for position, row in enumerate(request.rows):
-            if row.kind in (REMOVAL, TAG, PREFIX) and len(row.path) == 1 and position not in response.refused:
-                removal = region, row.kind, row.name, row.stamp
+        for position, record in enumerate(request.records):
+            if (
+                record.kind in (REMOVAL, TAG, PREFIX)
+                and len(record.path) == 1
+                and position not in response.refused
+            ):
+                removal = region, record.kind, record.name, record.stamp
                 if removal not in self._applied_removals:  # A repetition says nothing about later removals.
                     self._applied_removals.add(removal)
-                    self._history.removals[self.name, region, row.name].append((sent, now()))
+                    self._history.removals[self.name, region, record.name].append((sent, now()))
 
     def _delays(self, region: str, deadline: float) -> list[float]:
         """Returns the delay of each copy of a message that arrives."""

@@ -10,8 +10,8 @@ from random import Random
 from typing import Any
 
 from cacheservice.node.cluster.agreement import READ_LEASE_MS
+from cacheservice.node.outbox_records import GAP
 from cacheservice.node.region_messages import RegionsConfig
-from cacheservice.node.region_rows import GAP
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.history import Violation
@@ -29,7 +29,7 @@ ARRIVAL_SECONDS = 1.5
 RECOVERY_SECONDS = 90
 SILENT_SECONDS = 2
 AMPLE_BYTES = 1 << 20
-ROW_BYTES = 1_000
+RECORD_BYTES = 1_000
 """More than one key takes in a queue."""
 
 
@@ -40,7 +40,7 @@ class Kind:
     """The possible sizes of the first region, whose nodes fail."""
     queue_bytes: Sequence[int] = (AMPLE_BYTES,)
     max_bytes: Sequence[int] = (AMPLE_BYTES, AMPLE_BYTES, 4_000)
-    may_lose_rows: bool = False
+    may_lose_records: bool = False
     has_disks: bool = False
     loses_power: bool = False
     tombstone_seconds: int = 5
@@ -203,7 +203,7 @@ class Story:
         await asyncio.gather(stall, *(workload.delete(here, key) for key in keys))
 
     async def lost_holders(self) -> None:
-        """Two of three nodes die, and with them all copies of some rows."""
+        """Two of three nodes die, and with them all copies of some records."""
         await self._with_link_fault(self._restart(2))
 
     async def all_crash(self) -> None:
@@ -240,7 +240,7 @@ class Story:
         await asyncio.gather(*(workload.load(there, key) for key in KEYS if not key.endswith("hash")))
         await workload.set(here, f"{COPY}brief", ttl_ms=5_000)
         await self._until_silent()
-        before, sent = self._served(there), self._rows_sent()
+        before, sent = self._served(there), self._records_sent()
         await asyncio.gather(*(workload.load(here, key) for key in KEYS if key.startswith(INVALIDATE)))
         await asyncio.gather(*(workload.delete(here, key) for key in KEYS if key.startswith(LOCAL)))
         await asyncio.sleep(4)
@@ -248,7 +248,7 @@ class Story:
         assert len(self._served(here, COPY)) < len(self._served(there, COPY)), "nothing was evicted"
         await self._until_silent()
         _require_equal(f"{there} after regional changes", self._served(there), before)
-        if self._rows_sent() != sent:
+        if self._records_sent() != sent:
             raise Violation("regional changes have travelled")
         before = self._served(there, LOCAL)
         await workload.invalidate_all(here)
@@ -368,7 +368,7 @@ class Story:
             await asyncio.sleep(late)
             await self._until_silent()
             self._require_convergence()
-        await self._require_arrival(self._random.sample(KEYS, min(10, self._queue_bytes // ROW_BYTES)))
+        await self._require_arrival(self._random.sample(KEYS, min(10, self._queue_bytes // RECORD_BYTES)))
 
     async def _audit(self) -> None:
         """Keeps recording what is served and which regions are in contact, and checks the queues."""
@@ -407,31 +407,33 @@ class Story:
             pending = {slot for peer in outbox.peers for slot in peer.pending}
             # Gaps and warmings are never dropped, so their number is the bound: one for a pair of regions.
             tasks = [
-                (each.row.kind, each.row.path[0], each.row.name) for each in pending if each.row.kind >= GAP
+                (each.record.kind, each.record.path[0], each.record.name)
+                for each in pending
+                if each.record.kind >= GAP
             ]
-            size = sum(each.size for each in pending if each.row.kind < GAP)
+            size = sum(each.size for each in pending if each.record.kind < GAP)
             if size > self._queue_bytes or len(set(tasks)) < len(tasks):
                 raise Violation(f"the queue of {region.name} exceeds its limit: {size} bytes and {tasks}")
         for status in region.statuses():
             if status.has_gap:
                 self.conditions.add("gap")
-                if self._queue_bytes == AMPLE_BYTES and not self._kind.may_lose_rows:
+                if self._queue_bytes == AMPLE_BYTES and not self._kind.may_lose_records:
                     raise Violation(f"{region.name} has a needless gap at {now():.3f}: {status}")
 
     async def _until_silent(self, seconds: float = SILENT_SECONDS) -> None:
         for region in self.regions.values():
             await region.until_whole(RECOVERY_SECONDS)
-        began, since, sent = now(), now(), self._rows_sent()
+        began, since, sent = now(), now(), self._records_sent()
         while now() - since < seconds:
             await asyncio.sleep(0.25)
             busy = [
                 (name, status)
                 for name, region in self.regions.items()
                 for status in region.statuses()
-                if status.rows or status.has_gap or status.is_comparing or status.is_warming
+                if status.records or status.has_gap or status.is_comparing or status.is_warming
             ]
-            if busy or sent != self._rows_sent():
-                since, sent = now(), self._rows_sent()
+            if busy or sent != self._records_sent():
+                since, sent = now(), self._records_sent()
             if since - began > RECOVERY_SECONDS:
                 raise Violation(f"the links do not fall silent: {busy}")
 
@@ -448,7 +450,7 @@ class Story:
     async def _require_arrival(self, keys: Sequence[str], writer: str = "") -> None:
         """Writes each key in some region. The copies must arrive if there is room for them."""
         names = list(self.regions)
-        overflows = len(keys) * ROW_BYTES > self._queue_bytes
+        overflows = len(keys) * RECORD_BYTES > self._queue_bytes
         # Writes in a single region survive an overflow, and give the story something to lose.
         writers = [writer or self._random.choice(names)] if writer or overflows else names
         writes = await asyncio.gather(
@@ -470,8 +472,8 @@ class Story:
         hosts = self.regions[region].nodes.values()
         return {key: value for host in hosts for key, value in served_by(host, keys).items()}
 
-    def _rows_sent(self) -> int:
-        return sum(region.rows_sent for region in self.regions.values())
+    def _records_sent(self) -> int:
+        return sum(region.records_sent for region in self.regions.values())
 
 
 def _require_equal(subject: str, found: dict[str, int], expected: dict[str, int]) -> None:
@@ -492,17 +494,17 @@ KINDS = {
     "kill": Kind(Story.kill, nodes=(2, 3, 3), queue_bytes=(AMPLE_BYTES, AMPLE_BYTES, 5_000)),
     "rolling-restart": Kind(Story.rolling_restart, nodes=(2, 3), queue_bytes=(AMPLE_BYTES, 5_000)),
     "ring": Kind(Story.ring),
-    "stall": Kind(Story.stall, nodes=(2, 3, 3), may_lose_rows=True, tombstone_seconds=600),
-    "deposed": Kind(Story.deposed, nodes=(3,), may_lose_rows=True, tombstone_seconds=600),
-    "halves": Kind(Story.deposed, nodes=(2,), may_lose_rows=True, tombstone_seconds=600),
-    "paused": Kind(Story.paused, nodes=(3,), may_lose_rows=True),
-    "lost-holders": Kind(Story.lost_holders, nodes=(3,), may_lose_rows=True),
+    "stall": Kind(Story.stall, nodes=(2, 3, 3), may_lose_records=True, tombstone_seconds=600),
+    "deposed": Kind(Story.deposed, nodes=(3,), may_lose_records=True, tombstone_seconds=600),
+    "halves": Kind(Story.deposed, nodes=(2,), may_lose_records=True, tombstone_seconds=600),
+    "paused": Kind(Story.paused, nodes=(3,), may_lose_records=True),
+    "lost-holders": Kind(Story.lost_holders, nodes=(3,), may_lose_records=True),
     "emptied": Kind(Story.all_crash),
-    "all-killed": Kind(Story.all_crash, may_lose_rows=True, has_disks=True, tombstone_seconds=600),
+    "all-killed": Kind(Story.all_crash, may_lose_records=True, has_disks=True, tombstone_seconds=600),
     "power-cut": Kind(
-        Story.all_crash, may_lose_rows=True, has_disks=True, loses_power=True, tombstone_seconds=600
+        Story.all_crash, may_lose_records=True, has_disks=True, loses_power=True, tombstone_seconds=600
     ),
-    "full-stop": Kind(Story.full_stop, may_lose_rows=True, has_disks=True, tombstone_seconds=600),
+    "full-stop": Kind(Story.full_stop, may_lose_records=True, has_disks=True, tombstone_seconds=600),
     "warming": Kind(Story.warming, max_bytes=(AMPLE_BYTES,)),
     "regional": Kind(Story.regional, max_bytes=(40_000,)),
     "ten-minutes": Kind(Story.long_cut, (1, 2), queue_bytes=(AMPLE_BYTES, 5_000), tombstone_seconds=600),

@@ -47,7 +47,7 @@ def test_a_node_with_tls_does_not_call_a_region_without(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("copies", [1, 2, 5])
-def test_all_rows_share_the_queue_limit(copies: int) -> None:
+def test_all_records_share_the_queue_limit(copies: int) -> None:
     given = {"region": "eu", "regions": {"us": {"address": "us:7700"}}, "replication_factor": copies}
     config = node_config(Settings.model_validate(given | {"region_queue_bytes": "4MiB"})).regions
     assert config is not None

@@ -1,4 +1,4 @@
-"""A replica's copies of the rows in its primaries' outboxes."""
+"""A replica's copies of the records in its primaries' outboxes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.operations import Change
-from cacheservice.node.region_rows import VALUE, Row
+from cacheservice.node.outbox_records import VALUE, OutboxRecord
 from cacheservice.node.regions.outbox.outbox import Outbox
 
 BACKUP_BYTES: Final = 250
@@ -15,13 +15,13 @@ BACKUP_BYTES: Final = 250
 
 
 class _Copies:
-    """The rows of one primary."""
+    """The records of one primary."""
 
     def __init__(self) -> None:
-        self.tables: dict[str, dict[str, Row]] = {}
-        """The rows by key, oldest first: values under "", and removals under their origin."""
+        self.tables: dict[str, dict[str, OutboxRecord]] = {}
+        """The records by key, oldest first: values under "", and removals under their origin."""
         self.acked_below: dict[str, int] = {}
-        """By region, the serial below which it needs no row."""
+        """By region, the serial below which it needs no record."""
 
 
 class Backups:
@@ -38,53 +38,55 @@ class Backups:
             self._by_primary[primary] = _Copies()
         tables = self._by_primary[primary].tables
         for change in changes:
-            row = change.row
-            if row is not None:
-                table = tables.setdefault("" if row.kind == VALUE else row.path[0], {})
-                before = table.pop(row.name, None)
+            record = change.outbox_record
+            if record is not None:
+                table = tables.setdefault("" if record.kind == VALUE else record.path[0], {})
+                before = table.pop(record.name, None)
                 if before is None:
-                    self.size += _size(row)
-                table[row.name] = before if before is not None and before.serial > row.serial else row
+                    self.size += _size(record)
+                table[record.name] = (
+                    before if before is not None and before.serial > record.serial else record
+                )
         if self.size > self.max_bytes:
             self._by_primary, self.size = {}, 0
             self._outbox.lose(self._outbox.peers)
 
     def trim(self, primary: str, acked_below: dict[str, int]) -> None:
-        """Drops the copies that all regions have. Each has the rows below its serial in `acked_below`."""
+        """Drops the copies that all regions have. Each has the records below its serial in `acked_below`."""
         copies = self._by_primary.get(primary)
         if copies is None:
             return
         copies.acked_below = acked_below
         lowest = min(acked_below.values(), default=0)
         for table in copies.tables.values():
-            done: list[Row] = []
-            for row in table.values():
-                if row.serial >= lowest:
+            done: list[OutboxRecord] = []
+            for record in table.values():
+                if record.serial >= lowest:
                     break
-                done.append(row)
-            for row in done:
-                del table[row.name]
-                self.size -= _size(row)
+                done.append(record)
+            for record in done:
+                del table[record.name]
+                self.size -= _size(record)
 
     def primaries(self) -> list[str]:
         return list(self._by_primary)
 
-    def rows_of(self, primary: str) -> list[Row]:
-        return [row for table in self._by_primary[primary].tables.values() for row in table.values()]
+    def records_of(self, primary: str) -> list[OutboxRecord]:
+        return [record for table in self._by_primary[primary].tables.values() for record in table.values()]
 
-    def take(self, primary: str, rows: Sequence[Row]) -> list[Row]:
-        """Removes the rows, and returns them with the regions that are known to have them."""
+    def take(self, primary: str, records: Sequence[OutboxRecord]) -> list[OutboxRecord]:
+        """Removes the records, and returns them with the regions that are known to have them."""
         copies = self._by_primary[primary]
-        taken: list[Row] = []
-        for row in rows:
-            del copies.tables["" if row.kind == VALUE else row.path[0]][row.name]
-            self.size -= _size(row)
-            acked = [region for region, serial in copies.acked_below.items() if row.serial < serial]
-            taken.append(row.reissued(row.serial, tuple(sorted({*row.known, *acked}))))
+        taken: list[OutboxRecord] = []
+        for record in records:
+            del copies.tables["" if record.kind == VALUE else record.path[0]][record.name]
+            self.size -= _size(record)
+            acked = [region for region, serial in copies.acked_below.items() if record.serial < serial]
+            taken.append(record.reissued(record.serial, tuple(sorted({*record.known, *acked}))))
         if not any(copies.tables.values()):
             del self._by_primary[primary]
         return taken
 
 
-def _size(row: Row) -> int:
-    return BACKUP_BYTES + text_bytes(row.name)
+def _size(record: OutboxRecord) -> int:
+    return BACKUP_BYTES + text_bytes(record.name)

@@ -1,6 +1,6 @@
-"""The rows that other regions lack, and for a while those that they have acknowledged.
+"""The records that other regions lack, and for a while those that they have acknowledged.
 
-A node's outbox has the rows of the keys whose primary it is, and all rows of tags, prefixes, gaps and
+A node's outbox has the records of the keys whose primary it is, and all records of tags, prefixes, gaps and
 warming. Times are readings of `Clock.now_ms`, and sizes are in bytes.
 """
 
@@ -16,11 +16,11 @@ from cacheservice.clock import Clock
 from cacheservice.keys import DATABASE_0_TAG, is_in_database_0
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.operations import Change
+from cacheservice.node.outbox_records import GAP, PREFIX, REMOVAL, TAG, VALUE, WARMING, OutboxRecord
 from cacheservice.node.region_messages import TIMEOUT_MS, PeerStatus, RegionsConfig
-from cacheservice.node.region_rows import GAP, PREFIX, REMOVAL, TAG, VALUE, WARMING, Row
 
 SLOT_BYTES: Final = 350
-"""Approximate size of a row with its slot, without its name."""
+"""Approximate size of a record with its slot, without its name."""
 PEER_BYTES: Final = 120
 """Approximate size of a slot's places in the queues of one region."""
 PENDING: Final = 1 << 60
@@ -31,22 +31,22 @@ UNNEEDED: Final = -PENDING
 
 @mypyc_attr(acyclic=True)
 class Slot:
-    """The latest row of one kind and name. Removals from different regions have separate slots."""
+    """The latest record of one kind and name. Removals from different regions have separate slots."""
 
-    __slots__ = ("acked_at", "earlier", "floor", "is_committed", "lingers", "row", "size")
+    __slots__ = ("acked_at", "earlier", "floor", "is_committed", "lingers", "record", "size")
 
-    def __init__(self, row: Row, peers: int, lingers: bool) -> None:
-        self.row = row
+    def __init__(self, record: OutboxRecord, peers: int, lingers: bool) -> None:
+        self.record = record
         self.acked_at = [UNNEEDED] * peers
-        """By `Peer.index`, when this node learned that the region has applied the row."""
+        """By `Peer.index`, when this node learned that the region has applied the record."""
         self.is_committed = False
         self.earlier: Change | None = None
-        """While the row is being committed: the latest committed value, so that a hot key's values travel."""
+        """During the record's commit: the latest committed value, so that a hot key's values travel."""
         self.floor = 0
         """The highest version that was committed or received."""
         self.lingers = lingers
         """Whether it stays after its last acknowledgement, to refuse the values that have crossed it."""
-        self.size = SLOT_BYTES + PEER_BYTES * peers + text_bytes(row.name)
+        self.size = SLOT_BYTES + PEER_BYTES * peers + text_bytes(record.name)
 
 
 class Queue:
@@ -71,24 +71,24 @@ class Peer:
         self.name = name
         self.index = index
         self.pending: dict[Slot, int] = {}
-        """Since when it has lacked each slot. Those of keys are ordered by `Row.serial`."""
+        """Since when it has lacked each slot. Those of keys are ordered by `OutboxRecord.serial`."""
         self.size = 0
         self.keys = Queue()
         """Values and removals, which their primary sends."""
         self.others = Queue()
         """Tags, prefixes and gaps, which the leader sends."""
         self.losses = 0
-        """How often rows were lost since the last GAP row reached all nodes."""
+        """How often records were lost since the last GAP record reached all nodes."""
         self.status = PeerStatus(name)
 
     def queue(self, slot: Slot) -> None:
-        """Queues the slot's row for sending, unless the region has it."""
-        if slot.acked_at[self.index] == PENDING and slot.row.kind != WARMING:
-            (self.keys if slot.row.kind < TAG else self.others).add(slot)
+        """Queues the slot's record for sending, unless the region has it."""
+        if slot.acked_at[self.index] == PENDING and slot.record.kind != WARMING:
+            (self.keys if slot.record.kind < TAG else self.others).add(slot)
 
 
 class Outbox:
-    """Pending rows take at most `queue_bytes`, and acknowledged ones `lingering_bytes`."""
+    """Pending records take at most `queue_bytes`, and acknowledged ones `lingering_bytes`."""
 
     def __init__(self, config: RegionsConfig, clock: Clock) -> None:
         self.region = config.name
@@ -98,14 +98,14 @@ class Outbox:
         self.by_name = {peer.name: peer for peer in self.peers}
         self.values: dict[str, Slot] = {}
         self.horizon = clock.now_ms()
-        """Values read up to this time are refused: they may have crossed a row that this node lacks."""
+        """Values read up to this time are refused: they may have crossed a record that this node lacks."""
         self.unshared: dict[Slot, None] = {}
         """The slots whose present state other nodes of this cluster need."""
         self.changed = Event()
         """Set when there is something to tell these nodes."""
         self.size = 0
         self.replicated = 0
-        """Number of rows that were sent to replicas."""
+        """Number of records that were sent to replicas."""
         self._clock = clock
         self._max_bytes = config.queue_bytes
         self._tables: list[dict[str, dict[str, Slot]]] = [{} for _ in range(WARMING + 1)]
@@ -116,37 +116,37 @@ class Outbox:
         self._lingering_bytes = 0
         self._max_lingering_bytes = config.lingering_bytes
         self._holds: list[dict[str, dict[int, int]]] = [{} for _ in range(PREFIX + 1)]
-        """When each invalidation in progress expires, by kind, name and `Row.version`."""
+        """When each invalidation in progress expires, by kind, name and `OutboxRecord.version`."""
 
     def find(self, kind: int, name: str, origin: str) -> Slot | None:
         table = self.values if kind == VALUE else self._tables[kind].get(origin)
         return None if table is None else table.get(name)
 
-    def slot_of(self, row: Row) -> Slot | None:
-        return self.find(row.kind, row.name, row.path[0])
+    def slot_of(self, record: OutboxRecord) -> Slot | None:
+        return self.find(record.kind, record.name, record.path[0])
 
     def slots(self) -> list[Slot]:
         return [slot for tables in self._tables for table in tables.values() for slot in table.values()]
 
-    def add(self, row: Row, now: int, lingers: bool = True) -> Slot:
-        """Puts the row in place of its predecessor. It is not sent before `queue` or `committed`."""
-        table = self._table(row)
-        slot = table.get(row.name)
+    def add(self, record: OutboxRecord, now: int, lingers: bool = True) -> Slot:
+        """Puts the record in place of its predecessor. It is not sent before `queue` or `committed`."""
+        table = self._table(record)
+        slot = table.get(record.name)
         if slot is None:
-            slot = table[row.name] = Slot(row, len(self.peers), lingers)
+            slot = table[record.name] = Slot(record, len(self.peers), lingers)
         else:
-            if row.over_ms and self.is_pending(slot):  # It must also stand for the invalidation before.
-                row = row.within(slot.row.over_ms)
+            if record.over_ms and self.is_pending(slot):  # It must also stand for the invalidation before.
+                record = record.within(slot.record.over_ms)
             self._uncount(slot)
-            slot.row, slot.is_committed = row, False
-        if len(row.path) > 1:
-            slot.earlier, slot.floor = None, row.version
+            slot.record, slot.is_committed = record, False
+        if len(record.path) > 1:
+            slot.earlier, slot.floor = None, record.version
         self.size += slot.size
-        is_for_one_region = row.kind >= GAP and len(row.path) == 1
+        is_for_one_region = record.kind >= GAP and len(record.path) == 1
         for peer in self.peers:
-            if is_for_one_region and peer.name != row.name:
+            if is_for_one_region and peer.name != record.name:
                 self._release(peer, slot, UNNEEDED)
-            elif peer.name in row.path or peer.name in row.known:
+            elif peer.name in record.path or peer.name in record.known:
                 self._release(peer, slot, now)
             elif slot.acked_at[peer.index] == PENDING:
                 peer.pending[slot] = peer.pending.pop(slot)
@@ -154,7 +154,7 @@ class Outbox:
                 slot.acked_at[peer.index], peer.pending[slot] = PENDING, now
                 peer.size += slot.size
         self._retire(slot, now)
-        if self.size > self._max_bytes and row.kind < GAP:
+        if self.size > self._max_bytes and record.kind < GAP:
             self._overflow(now)
         return slot
 
@@ -163,21 +163,21 @@ class Outbox:
             peer.queue(slot)
 
     def committed(self, changes: Sequence[Change], acks: Sequence[object]) -> None:
-        """Queues the rows of changes whose replication has ended. `acks` is its result."""
+        """Queues the records of changes whose replication has ended. `acks` is its result."""
         for position, change in enumerate(changes):
-            row = change.row
-            if row is None:
+            record = change.outbox_record
+            if record is None:
                 continue
             self.replicated += 1
-            slot = self.slot_of(row)
+            slot = self.slot_of(record)
             if slot is not None:
                 if not isinstance(acks[position], int):
                     slot.earlier = None
                     self.share(slot)
-                elif slot.row is row:
-                    slot.is_committed, slot.earlier, slot.floor = True, None, row.version
-                elif row.kind == VALUE and slot.floor < row.version == change.version:
-                    slot.earlier, slot.floor = change, row.version
+                elif slot.record is record:
+                    slot.is_committed, slot.earlier, slot.floor = True, None, record.version
+                elif record.kind == VALUE and slot.floor < record.version == change.version:
+                    slot.earlier, slot.floor = change, record.version
                 self.queue(slot)
 
     def acknowledge(self, peer: Peer, slot: Slot, now: int) -> None:
@@ -194,7 +194,7 @@ class Outbox:
         return any(time == PENDING for time in slot.acked_at)
 
     def known(self, slot: Slot) -> tuple[str, ...]:
-        """Returns the regions that have acknowledged the slot's row."""
+        """Returns the regions that have acknowledged the slot's record."""
         return tuple([peer.name for peer in self.peers if UNNEEDED < slot.acked_at[peer.index] < PENDING])
 
     def share(self, slot: Slot) -> None:
@@ -203,7 +203,7 @@ class Outbox:
         self.changed.set()
 
     def lose(self, peers: Sequence[Peer]) -> None:
-        """Records that these regions may lack changes for which there is no row."""
+        """Notes that these regions may lack changes for which there is no record."""
         for peer in peers:
             peer.losses += 1
         self.changed.set()
@@ -215,13 +215,13 @@ class Outbox:
             self._release(peer, slot, UNNEEDED)
         if self.unshared:
             self.unshared.pop(slot, None)
-        del self._table(slot.row)[slot.row.name]
+        del self._table(slot.record)[slot.record.name]
 
     def oldest_serial(self, peer: Peer) -> int:
-        """Returns the lowest serial of the rows of keys that the region lacks; 0 if there are none."""
+        """Returns the lowest serial of the records of keys that the region lacks; 0 if there are none."""
         for slot in peer.pending:
-            if slot.row.kind < TAG:
-                return slot.row.serial
+            if slot.record.kind < TAG:
+                return slot.record.serial
         return 0
 
     def cleared_at(self, peer: Peer, key: str, tags: Sequence[str]) -> int:
@@ -248,9 +248,9 @@ class Outbox:
         gaps = [slot.acked_at[peer.index] for table in self._tables[GAP].values() for slot in table.values()]
         return PENDING if peer.losses else max(gaps, default=UNNEEDED)
 
-    def hold(self, row: Row, until: int) -> None:
+    def hold(self, record: OutboxRecord, until: int) -> None:
         """Counts an invalidation as pending for all regions, until that time or `end_hold`."""
-        self._holds[row.kind].setdefault(row.name, {})[row.version] = until
+        self._holds[record.kind].setdefault(record.name, {})[record.version] = until
 
     def end_hold(self, kind: int, name: str, version: int) -> bool:
         """Returns whether there was such a hold."""
@@ -262,7 +262,7 @@ class Outbox:
         return True
 
     def expire(self) -> None:
-        """Ends the holds that are due, and forgets the rows that no message in flight can cross."""
+        """Ends the holds that are due, and forgets the records that no message in flight can cross."""
         now = self._clock.now_ms()
         self._forget(now - TIMEOUT_MS, self._max_lingering_bytes)
         for peer in self.peers:
@@ -274,8 +274,10 @@ class Outbox:
                     if until <= now:
                         self.end_hold(kind, name, version)
 
-    def _table(self, row: Row) -> dict[str, Slot]:
-        return self.values if row.kind == VALUE else self._tables[row.kind].setdefault(row.path[0], {})
+    def _table(self, record: OutboxRecord) -> dict[str, Slot]:
+        return (
+            self.values if record.kind == VALUE else self._tables[record.kind].setdefault(record.path[0], {})
+        )
 
     def _uncount(self, slot: Slot) -> None:
         if self._lingering.pop(slot, None) is None:
@@ -288,7 +290,7 @@ class Outbox:
         if slot.acked_at[peer.index] == PENDING:
             del peer.pending[slot]
             peer.size -= slot.size
-            (peer.keys if slot.row.kind < TAG else peer.others).slots.pop(slot, None)
+            (peer.keys if slot.record.kind < TAG else peer.others).slots.pop(slot, None)
         slot.acked_at[peer.index] = acked_at
 
     def _retire(self, slot: Slot, now: int) -> None:
@@ -317,9 +319,9 @@ class Outbox:
             self.remove(slot)
 
     def _overflow(self, now: int) -> None:
-        """Replaces rows by gaps, first for the region that is furthest behind."""
+        """Replaces records by gaps, first for the region that is furthest behind."""
         for peer in sorted(self.peers, key=lambda each: -each.size):
-            slots = [slot for slot in peer.pending if slot.row.kind < GAP]
+            slots = [slot for slot in peer.pending if slot.record.kind < GAP]
             if slots and self.size > self._max_bytes:
                 self.lose([peer])
                 for slot in slots:

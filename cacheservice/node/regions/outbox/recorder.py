@@ -1,4 +1,4 @@
-"""Decides which writes of clients travel to other regions, and adds their rows to the outbox."""
+"""Decides which writes of clients travel to other regions, and adds their records to the outbox."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cacheservice.node.operations import (
     Write,
     WriteCollection,
 )
-from cacheservice.node.region_rows import REMOVAL, VALUE, Row
+from cacheservice.node.outbox_records import REMOVAL, VALUE, OutboxRecord
 from cacheservice.node.regions.outbox.backups import Backups
 from cacheservice.node.regions.outbox.outbox import Outbox
 from cacheservice.node.shard import merging
@@ -32,7 +32,7 @@ from cacheservice.store.entry import created_at
 
 
 class Recorder(CommitObserver):
-    """Adds rows to the outbox on a key's primary, and their copies to the backups on its replicas."""
+    """Adds records to the outbox on a key's primary, and their copies to the backups on its replicas."""
 
     def __init__(self, shard: Shard, clock: Clock, outbox: Outbox, backups: Backups) -> None:
         super().__init__()
@@ -139,11 +139,15 @@ class Recorder(CommitObserver):
         """Adds a value that may be old, and so loses against any concurrent write."""
         outbox, stamp = self.outbox, self._shard.next_version()
         slot = outbox.values.get(change.key)
-        written = 0 if slot is None else slot.row.written
-        change.carry(row := Row(VALUE, change.key, stamp, written, outbox.here, change.version, stamp))
-        outbox.add(row, now)
+        written = 0 if slot is None else slot.record.written
+        change.carry(
+            record := OutboxRecord(VALUE, change.key, stamp, written, outbox.here, change.version, stamp)
+        )
+        outbox.add(record, now)
 
     def _add(self, change: Change, kind: int, stamp: int, mode: RegionMode, now: int) -> None:
-        row = Row(kind, change.key, stamp, stamp, self.outbox.here, stamp, self._shard.latest_version)
-        change.carry(row)
-        self.outbox.add(row, now, mode is RegionMode.COPY)
+        record = OutboxRecord(
+            kind, change.key, stamp, stamp, self.outbox.here, stamp, self._shard.latest_version
+        )
+        change.carry(record)
+        self.outbox.add(record, now, mode is RegionMode.COPY)

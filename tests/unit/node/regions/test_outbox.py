@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.operations import Change
+from cacheservice.node.outbox_records import PREFIX, REMOVAL, TAG, VALUE, OutboxRecord
 from cacheservice.node.region_messages import TIMEOUT_MS, RegionsConfig
-from cacheservice.node.region_rows import PREFIX, REMOVAL, TAG, VALUE, Row
 from cacheservice.node.regions.outbox.backups import Backups
 from cacheservice.node.regions.outbox.outbox import PENDING, UNNEEDED, Outbox
 
@@ -38,9 +38,9 @@ def test_a_change_is_acknowledged_or_queued_or_in_a_gap(
         clock.advance(TIMEOUT_MS if step == "wait" else 1)
         outbox.expire()
         if step == "add":
-            row = Row(kind, name, serial, serial, outbox.here, serial, serial)
-            outbox.queue(outbox.add(row, clock.now_ms()))
-            backups.record("n1", [Change(name, serial, None, row=row if kind < TAG else None)])
+            record = OutboxRecord(kind, name, serial, serial, outbox.here, serial, serial)
+            outbox.queue(outbox.add(record, clock.now_ms()))
+            backups.record("n1", [Change(name, serial, None, outbox_record=record if kind < TAG else None)])
             for times in acked_at.values():
                 times[kind, name] = PENDING
         elif step in PEERS and acked_at[step].get((kind, name)) == PENDING:
@@ -57,8 +57,10 @@ def test_a_change_is_acknowledged_or_queued_or_in_a_gap(
                 times.clear()
                 peer.losses = 0
             lacking = {each for each, time in times.items() if time == PENDING}
-            assert {(each.row.kind, each.row.name) for each in peer.keys.slots | peer.others.slots} == lacking
-            assert all(each.row in backups.rows_of("n1") for each in peer.keys.slots)
+            assert {
+                (each.record.kind, each.record.name) for each in peer.keys.slots | peer.others.slots
+            } == lacking
+            assert all(each.record in backups.records_of("n1") for each in peer.keys.slots)
             assert peer.size == sum(each.size for each in peer.pending)
             for key in NAMES:
                 expected = max((time for each, time in times.items() if covers(*each, key)), default=UNNEEDED)
@@ -69,11 +71,11 @@ def test_a_change_is_acknowledged_or_queued_or_in_a_gap(
         assert outbox.size or not backups.size
 
 
-def test_rows_that_are_forgotten_early_raise_the_horizon() -> None:
+def test_records_that_are_forgotten_early_raise_the_horizon() -> None:
     clock = ManualClock()
     outbox = Outbox(RegionsConfig("eu", ("us",), 1 << 20), clock)
     clock.advance(5)
     for number in range(3_000):
-        outbox.add(Row(VALUE, str(number), 1, 1, ("us", "eu")), clock.now_ms())
+        outbox.add(OutboxRecord(VALUE, str(number), 1, 1, ("us", "eu")), clock.now_ms())
     assert sum(slot.size for slot in outbox.slots()) <= 1 << 20
     assert outbox.horizon == clock.now_ms()

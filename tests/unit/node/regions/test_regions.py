@@ -21,8 +21,8 @@ from cacheservice.node.operations import (
     Set,
     Transaction,
 )
+from cacheservice.node.outbox_records import GAP, REMOVAL, WARMING, OutboxRecord
 from cacheservice.node.region_messages import Action, PeerStatus, RegionsConfig, Request, Response
-from cacheservice.node.region_rows import GAP, REMOVAL, WARMING, Row
 from cacheservice.node.regions import regions as wiring
 from cacheservice.node.regions.outbox.outbox import PENDING
 from cacheservice.node.shard.keyspace import Keyspace
@@ -87,7 +87,7 @@ class World:
         """Heals all links, and waits until nothing is left to send."""
         self.cut.clear()
         async with asyncio.timeout(60):
-            while any(each.rows or each.has_gap or each.is_warming for each in self.statuses()):
+            while any(each.records or each.has_gap or each.is_warming for each in self.statuses()):
                 await asyncio.sleep(0.25)
 
     async def do(self, region: str, *operations: Operation) -> list[Result]:
@@ -212,16 +212,16 @@ async def test_a_full_batch_names_all_keys_of_its_last_transaction(monkeypatch: 
             keyspace.set(key, b"v")
         return []
 
-    monkeypatch.setattr(wiring, "BATCH_ROWS", 2)
+    monkeypatch.setattr(wiring, "BATCH_RECORDS", 2)
     world, keys = await World().start(), [f"c:{{t}}{number}" for number in range(3)]
     world.requests.clear()
     await world.do("eu", Transaction({}, dict.fromkeys(keys), run, None))
     await world.quiet()
-    assert [row.name for row in world.requests[0].rows] == keys
+    assert [record.name for record in world.requests[0].records] == keys
     assert await world.values(*keys) == [b"v"] * 6
 
 
-async def test_rows_outlive_all_nodes_that_held_them() -> None:
+async def test_records_outlive_all_nodes_that_held_them() -> None:
     world = await World().start()
     await world.do("eu", Set("c:tagged", b"old", tags=("t",)))
     await world.quiet()
@@ -311,7 +311,7 @@ async def test_warming_takes_no_round_trip_per_page() -> None:
 
 
 @pytest.mark.parametrize("gone", [(), ("n1",)])
-async def test_a_cluster_that_stops_sends_its_last_rows(gone: tuple[str, ...]) -> None:
+async def test_a_cluster_that_stops_sends_its_last_records(gone: tuple[str, ...]) -> None:
     world = await World().start()
     eu = world.clusters["eu"]
     keys = [key for key in KEYS if eu.nodes["n2"].ownership.is_primary(key)]
@@ -354,9 +354,9 @@ async def test_counters_rate_limits_and_locks_need_a_local_namespace() -> None:
     [
         Request(Action.DELIVER, "eu"),
         Request(Action.SHARE, "us"),
-        Request(Action.DELIVER, "us", [Row(WARMING, "us", 1, 1, ("us",))]),
-        Request(Action.DELIVER, "us", [Row(REMOVAL, "c:1", 1, 1, ("eu", "us"))]),
-        Request(Action.DELIVER, "us", [Row(kind, "eu", 1, 1, ("us",)) for kind in (REMOVAL, GAP)]),
+        Request(Action.DELIVER, "us", [OutboxRecord(WARMING, "us", 1, 1, ("us",))]),
+        Request(Action.DELIVER, "us", [OutboxRecord(REMOVAL, "c:1", 1, 1, ("eu", "us"))]),
+        Request(Action.DELIVER, "us", [OutboxRecord(kind, "eu", 1, 1, ("us",)) for kind in (REMOVAL, GAP)]),
     ],
 )
 async def test_what_no_region_sends_is_rejected(sent: Request) -> None:
@@ -371,15 +371,17 @@ async def test_what_no_region_sends_is_rejected(sent: Request) -> None:
 async def test_a_peer_cannot_invent_regions_without_limit() -> None:
     world = await World().start()
     await world.call(
-        "us", Request(Action.DELIVER, "eu", [Row(REMOVAL, "c:1", 1, 1, ("former", "eu"))]), timeout_ms=1_000
+        "us",
+        Request(Action.DELIVER, "eu", [OutboxRecord(REMOVAL, "c:1", 1, 1, ("former", "eu"))]),
+        timeout_ms=1_000,
     )
-    for rows in (
-        [Row(GAP, name, 1, 1, ("eu",)) for name in "abcdefghi"],
-        [Row(REMOVAL, "c:1", 1, 1, (name, "eu")) for name in "abcdefghi"],
-        [Row(REMOVAL, "c:1", 1, 1, ("eu",) * 64)],
+    for records in (
+        [OutboxRecord(GAP, name, 1, 1, ("eu",)) for name in "abcdefghi"],
+        [OutboxRecord(REMOVAL, "c:1", 1, 1, (name, "eu")) for name in "abcdefghi"],
+        [OutboxRecord(REMOVAL, "c:1", 1, 1, ("eu",) * 64)],
     ):
         with pytest.raises(PeerUnreachable, match=r"at most \d regions"):
-            await world.call("us", Request(Action.DELIVER, "eu", rows), timeout_ms=1_000)
+            await world.call("us", Request(Action.DELIVER, "eu", records), timeout_ms=1_000)
 
 
 async def test_a_load_does_not_win_with_the_rank_of_a_deleted_write() -> None:

@@ -1,4 +1,4 @@
-"""Rows: what a region has to tell its peers. A row names a change, but contains no value."""
+"""Outbox records: what a region has to tell its peers. Each names a change, but contains no value."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 VALUE: Final = 0
-"""Kind of row: a key of a `copy` namespace was written or loaded."""
+"""Kind of record: a key of a `copy` namespace was written or loaded."""
 REMOVAL: Final = 1
-"""Kind of row: a key was deleted, or written in an `invalidate` namespace."""
+"""Kind of record: a key was deleted, or written in an `invalidate` namespace."""
 TAG: Final = 2
-"""Kind of row: a tag was invalidated, which may be `DATABASE_0_TAG`.
+"""Kind of record: a tag was invalidated, which may be `DATABASE_0_TAG`.
 
-`kind < TAG` means the row of a key; all nodes hold the others.
+`kind < TAG` means the record of a key; all nodes hold the others.
 """
 PREFIX: Final = 3
-"""Kind of row: a prefix was invalidated."""
+"""Kind of record: a prefix was invalidated."""
 GAP: Final = 4
-"""Kind of row: rows for the named region were lost."""
+"""Kind of record: others for the named region were lost."""
 WARMING: Final = 5
-"""Kind of row: entries are to be pulled from the named region. It never leaves its cluster."""
+"""Kind of record: entries are to be pulled from the named region. It never leaves its cluster."""
 
 
 @mypyc_attr(acyclic=True)
-class Row:
+class OutboxRecord:
     """One change. It is never modified. `version`, `serial` and `known` have a meaning only in a cluster.
 
     COMPARE, HOLD and TRIM requests reuse some fields for other numbers; see `region_messages.Action`.
@@ -56,25 +56,25 @@ class Row:
         self.version = version
         """The version of the key's entry in this cluster; 0 for a removal that is handed on uncommitted."""
         self.serial = serial
-        """The primary's latest version when it queued the row. Replicas trim their rows by it."""
+        """The primary's latest version when it queued the record. Replicas trim their records by it."""
         self.known = known
-        """The regions that have acknowledged the row."""
+        """The regions that have acknowledged the record."""
         self.over_ms = over_ms
         """For a tag or prefix, the duration of its gradual flush; 0 if its entries go at once."""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Row) and self._fields() == other._fields()
+        return isinstance(other, OutboxRecord) and self._fields() == other._fields()
 
     def __repr__(self) -> str:
-        return f"Row({self._fields()})"
+        return f"OutboxRecord({self._fields()})"
 
     def _fields(self) -> list[object]:
         local: list[object] = [self.version, self.serial, self.known]
         return [self.kind, self.name, self.stamp, self.written, self.path, self.over_ms, *local]
 
-    def reissued(self, serial: int, known: tuple[str, ...]) -> Row:
+    def reissued(self, serial: int, known: tuple[str, ...]) -> OutboxRecord:
         """Returns a copy for another node's outbox."""
-        return Row(
+        return OutboxRecord(
             self.kind,
             self.name,
             self.stamp,
@@ -86,17 +86,17 @@ class Row:
             self.over_ms,
         )
 
-    def within(self, over_ms: int) -> Row:
+    def within(self, over_ms: int) -> OutboxRecord:
         """Returns a copy whose flush takes at most that long."""
-        row = self.reissued(self.serial, self.known)
-        row.over_ms = min(self.over_ms, over_ms)
-        return row
+        record = self.reissued(self.serial, self.known)
+        record.over_ms = min(self.over_ms, over_ms)
+        return record
 
-    def is_same(self, other: Row) -> bool:
-        """Whether two rows of one kind and name stand for the same change."""
+    def is_same(self, other: OutboxRecord) -> bool:
+        """Whether two records of one kind and name stand for the same change."""
         return self.stamp == other.stamp and self.path[0] == other.path[0]
 
-    def outranks(self, other: Row) -> bool:
+    def outranks(self, other: OutboxRecord) -> bool:
         """Orders concurrent values of a key, alike in all regions. A load loses against a write."""
         if self.written != other.written:
             return self.written > other.written
