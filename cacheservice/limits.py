@@ -28,6 +28,8 @@ MAX_COLLECTION_ELEMENTS: Final = 100_000
 MAX_EXPORT_PARTITIONS: Final = 4_096
 MAX_TTL_SECONDS: Final = 315_360_000.0
 """Maximum time to live: ten years."""
+MIN_PERIOD_SECONDS: Final = 0.001
+"""Shortest period of a rate limit."""
 MAX_ATTEMPT_SECONDS: Final = 10.0
 """Time after which an attempt to write expires. A node keeps the record of its retry for at least as long."""
 

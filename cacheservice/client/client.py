@@ -21,16 +21,18 @@ from cacheservice.client.batching.batch import (
     LeasedReadBatch,
     LookupBatch,
     NonIdempotentBatch,
+    Operation,
     OperationBatch,
     UpkeepBatch,
 )
 from cacheservice.client.batching.hot_keys import KnownHotKeys
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.batching.router import Router
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
-from cacheservice.client.collections.collection import Member, Pop, name_of, operation_of
+from cacheservice.client.collections.collection import Member, Pop, name_of
 from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import Pops, ValueList
 from cacheservice.client.collections.loading import CollectionBackend
@@ -54,7 +56,6 @@ from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.topics import Subscription, checked_timeout
 from cacheservice.client.values.arguments import (
     Duration,
-    call_async,
     check_option,
     checked_int64,
     checked_seconds,
@@ -64,6 +65,7 @@ from cacheservice.client.values.arguments import (
     is_nearest,
 )
 from cacheservice.client.values.codecs import Codec, MsgspecCodec, Value
+from cacheservice.client.values.functions import call_async
 from cacheservice.client.values.keys import checked_key, checked_keys
 from cacheservice.client.values.results import (
     Outcome,
@@ -195,7 +197,7 @@ class Client(Commands[Value]):
         self.loads = SingleFlight(values, telemetry)
         self._read_through = ReadThrough(self.loads, self._values, self._remove_undecodable, self._unsaved)
         collections = CollectionBackend(
-            lambda key: self._router().read_leased(key), self._call_primary, self._fill_collection
+            lambda key: self._router().read_leased(key), self._call_primary, self._change
         )
         self.collection_loads = SingleFlight(collections, telemetry)
         self.collection_read_through = ReadThrough(
@@ -575,8 +577,7 @@ class Client(Commands[Value]):
 
         async def delete() -> None:
             try:
-                with self._writing((key,)):
-                    await self._execute(UpkeepBatch, key, pb.KeyOperation(delete=pb.DeleteRequest(key=key)))
+                await self._change(RpcOperation(UpkeepBatch, key, pb.DeleteRequest(key=key)))
             except CacheServiceError as error:
                 _log.warning("could not remove %s after a cancelled write: %s", format_key(key), error)
 
@@ -676,7 +677,7 @@ class Client(Commands[Value]):
         if pop.is_undone:
             return None  # Its thread was interrupted before the request could be sent.
         with self._telemetry.span(name_of(pop.request)), self._writing((key,)):
-            response: Any = router.execute(NonIdempotentBatch, key, operation_of(pop.request), 0, False)
+            response: Any = router.execute(RpcOperation(NonIdempotentBatch, key, pop.request))
             await self._pops.track(pop, response)
             return response.result()
 
@@ -687,23 +688,10 @@ class Client(Commands[Value]):
         if wait:
             await self._pops.wait_for_returns(pop.request.key)
 
-    async def _fill_collection(
-        self,
-        kind: type[OperationBatch],
-        key: str,
-        operation: pb.KeyOperation,
-        size: int,
-        extra_seconds: float,
-    ) -> Any:
-        """Writes a loaded collection, and drops near cache entries from before its eviction."""
-        with self._writing((key,)):
-            return await self._execute(kind, key, operation, size, extra_seconds)
-
-    async def _find_collection(self, key: str, request: Any) -> Any:
+    async def _find_collection(self, read: Operation) -> Any:
         """Reads a collection before a possible load. Returns None if the cache is unreachable."""
         self._loading()  # Binds the client to the running event loop.
-        read = partial(self._operate, key, is_write=False)
-        return await self.collection_loads.try_read(read, request, (key,))
+        return await self.collection_loads.try_read(self._perform, read, (read.key,))
 
     async def _load_collection(
         self,
@@ -882,23 +870,22 @@ class Client(Commands[Value]):
 
     async def _remove_undecodable(self, key: str, values: Values[Any]) -> None:
         """Removes the entry if `values` cannot decode it."""
-        found = await self._execute(LookupBatch, key, pb.KeyOperation(get=pb.GetRequest(key=key)))
+        found = await self._execute(RpcOperation(LookupBatch, key, pb.GetRequest(key=key)))
         outcome = OUTCOMES[found.outcome]
         is_usable = values.can_decode(found.value) if outcome.has_value else values.allows_absence
         if is_usable or outcome is Outcome.MISS:
             return
         # A cached absence matches no condition.
         delete = pb.DeleteRequest(key=key, if_version=found.version if outcome.has_value else None)
-        with self._writing((key,)):
-            await self._execute(OperationBatch, key, pb.KeyOperation(delete=delete))
+        await self._change(RpcOperation(OperationBatch, key, delete))
 
     async def _changed(self, versions: dict[str, int]) -> builtins.list[str]:
         """Returns the keys that have no fresh entry of the given version. Unchanged values are not sent."""
 
         async def is_current(key: str, version: int) -> bool:
-            read = pb.KeyOperation(get=pb.GetRequest(key=key, known_version=version))
+            read = RpcOperation(LookupBatch, key, pb.GetRequest(key=key, known_version=version))
             try:
-                found = await self._execute(LookupBatch, key, read)
+                found = await self._execute(read)
             except (Unavailable, DeadlineExceeded):
                 raise
             except CacheServiceError:

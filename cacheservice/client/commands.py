@@ -18,17 +18,27 @@ from cacheservice.client.batching.abandoned import UnansweredWrite
 from cacheservice.client.batching.batch import (
     Deadlines,
     LookupBatch,
-    NonIdempotentBatch,
-    OperationBatch,
-    UnaryOperation,
+    Operation,
     UpkeepBatch,
+)
+from cacheservice.client.batching.operations import (
+    MAX_ON_STREAM,
+    Delete,
+    DeleteIfVersion,
+    Increment,
+    RateLimit,
+    RpcOperation,
+    SetRpc,
+    Touch,
+    UnaryOperation,
+    set_operation,
 )
 from cacheservice.client.batching.router import Operations, Router
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.deadlines import Metadata
 from cacheservice.client.cluster.nodes import Nodes, is_inconclusive
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.client.collections.collection import name_of, operation_of
+from cacheservice.client.collections.collection import name_of
 from cacheservice.client.collections.list import Pops
 from cacheservice.client.invalidations import FailedInvalidations, Invalidation
 from cacheservice.client.near_cache.reads import NearReads, read_collection
@@ -36,13 +46,9 @@ from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,
     check_mapping,
-    checked_int64,
     checked_milliseconds,
     checked_seconds,
     checked_text,
-    checked_texts,
-    checked_uint32,
-    checked_uint64,
     is_nearest,
 )
 from cacheservice.client.values.codecs import Value
@@ -71,13 +77,6 @@ OUTCOMES = {
     pb.GET_OUTCOME_STALE: Outcome.STALE,
     pb.GET_OUTCOME_ABSENT: Outcome.ABSENT,
 }
-MAX_ON_STREAM = 1024 * 1024
-"""Maximum size of a value that is sent on a shared stream, in bytes.
-
-A message that exceeds the node's limit ends the stream for all its callers, so larger values get a call of
-their own.
-"""
-
 _MISSING = object()
 _NO_COPIES = nullcontext()
 MAX_KEYS_IN_FLIGHT = 20_000
@@ -207,12 +206,11 @@ class Commands(ABC, Generic[Value]):
     async def lookup(self, key: str, *, read_preference: ReadPreference | None = None) -> Lookup[Value]:
         """Returns the value with its metadata, such as its version, age and remaining time to live."""
         with self._telemetry.span("lookup") as span:
-            operation = pb.KeyOperation()
-            operation.get.key = checked_key(key)
+            request = pb.GetRequest(key=checked_key(key))
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             if nearest:
-                operation.get.read_preference = pb.READ_PREFERENCE_NEAREST
-            response = await self._execute(LookupBatch, key, operation, nearest=nearest)
+                request.read_preference = pb.READ_PREFERENCE_NEAREST
+            response = await self._execute(RpcOperation(LookupBatch, key, request, nearest=nearest))
             found = _lookup(key, response, self._values)
             span.set_outcome(found.outcome)
             return found
@@ -238,68 +236,21 @@ class Commands(ABC, Generic[Value]):
         With `min_replicas`, raises Unavailable unless that many nodes, including the owner, hold the value in
         time. The value may still have been written to some nodes.
         """
-        # Not a `with` statement, which would slow down writes that record no telemetry.
-        span = self._telemetry.span("set").start() if self._telemetry.is_enabled else None
-        try:
-            key = checked_key(key)
-            data = self._values.encode(key, value)
-            ttl_ms = checked_milliseconds("ttl", ttl)
-            stale_ms = checked_milliseconds("stale", stale)
-            is_plain = not (if_absent or if_present or if_version is not None or tags or min_replicas)
-            if is_plain and len(data) <= MAX_ON_STREAM:
-                written: SetResult
-                router = self._opened or self._router()
-                try:
-                    if self._near is None:
-                        written = await router.write(key, data, ttl_ms, stale_ms)
-                    else:
-                        with self._near.copies.writing((key,)):
-                            written = await router.write(key, data, ttl_ms, stale_ms)
-                except RuntimeError:
-                    if not self._rebind():  # See `get`.
-                        raise
-                    with self._writing((key,)):
-                        written = await self._router().write(key, data, ttl_ms, stale_ms)
-                return written
-            if [if_absent, if_present, if_version is not None].count(True) > 1:
-                raise ValueError("only one of if_absent, if_present and if_version may be given")
-            operation = pb.KeyOperation()
-            request = operation.set  # Filled in place, because protobuf copies a message that is passed in.
-            request.key, request.value = key, data
-            request.ttl_seconds, request.stale_seconds = ttl_ms / 1_000, stale_ms / 1_000
-            request.min_replicas = checked_uint32("min_replicas", min_replicas)
-            if tags != ():
-                request.tags.extend(checked_texts("tags", tags, "tag"))
-            if if_absent:
-                request.if_absent = True
-            if if_present:
-                request.if_present = True
-            if if_version is not None:
-                request.if_version = checked_uint64("if_version", if_version)
-            return await self._set(operation, len(data))
-        except BaseException as error:
-            if span is not None:
-                span.set_error(error)
-            raise
-        finally:
-            if span is not None:
-                span.end()
+        data = self._values.encode(checked_key(key), value)
+        written: SetResult = await self._perform(
+            set_operation(key, data, ttl, stale, if_absent, if_present, if_version, tags, min_replicas)
+        )
+        return written
 
     async def delete(self, key: str, *, if_version: int | None = None) -> bool:
         """Deletes the entry. Returns whether one was deleted.
 
         With `if_version` (from `set` or `lookup`, at least 1), an entry of another version stays.
         """
-        with self._telemetry.span("delete"):
-            key = checked_key(key)
-            with self._writing((key,)):
-                if if_version is None:
-                    return await self._router().remove(key)
-                operation = pb.KeyOperation()
-                request = operation.delete
-                request.key, request.if_version = key, checked_uint64("if_version", if_version)
-                response = await self._execute(NonIdempotentBatch, key, operation)
-            return bool(response.outcome == pb.DELETE_OUTCOME_DELETED)
+        deleted: bool = await self._perform(
+            Delete(key) if if_version is None else DeleteIfVersion(key, if_version)
+        )
+        return deleted
 
     async def touch(self, key: str, ttl: Duration) -> bool:
         """Sets the entry to expire `ttl` seconds from now. Returns whether the entry exists.
@@ -307,17 +258,8 @@ class Commands(ABC, Generic[Value]):
         With None, the namespace's default applies; without one, the entry no longer expires. 0 raises
         InvalidArgument: use `delete` to end an entry now.
         """
-        with self._telemetry.span("touch"):
-            ttl_ms = checked_milliseconds("ttl", ttl)
-            if not ttl_ms and ttl is not None:
-                bound = "above 0, or None for the namespace's default, which may be no expiry"
-                raise InvalidArgument.of("ttl", bound, "0")
-            operation = pb.KeyOperation()
-            request = operation.touch
-            request.key, request.ttl_seconds = checked_key(key), ttl_ms / 1_000
-            with self._writing((key,)):
-                response = await self._execute(OperationBatch, key, operation)
-            return bool(response.outcome == pb.TOUCH_OUTCOME_TOUCHED)
+        exists: bool = await self._perform(Touch(key, ttl))
+        return exists
 
     @overload
     async def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
@@ -333,20 +275,8 @@ class Commands(ABC, Generic[Value]):
         A missing counter starts at `initial`; with `if_present` it is not created, and the result is None.
         `ttl` applies to a counter that has no time to live yet.
         """
-        with self._telemetry.span("incr"):
-            operation = pb.KeyOperation()
-            request = operation.increment
-            request.key = checked_key(key)
-            request.delta = checked_int64("delta", delta)
-            request.initial = checked_int64("initial", initial)
-            request.ttl_seconds = checked_milliseconds("ttl", ttl) / 1_000
-            if if_present:
-                if initial or request.ttl_seconds:
-                    raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
-                request.if_present = True
-            with self._writing((key,)):
-                response = await self._execute(NonIdempotentBatch, key, operation)
-            return None if response.not_found else int(response.value)
+        total: int | None = await self._perform(Increment(key, delta, initial, ttl, if_present))
+        return total
 
     # Rate limits and the versions of locks
 
@@ -361,27 +291,12 @@ class Commands(ABC, Generic[Value]):
         to `burst`; a denied one takes none. `limit` and `burst` are 1 to 2**32 - 1, and `period` is at least
         0.001. Raises WrongKind if the key holds anything else. See docs/guides/locks-and-rate-limits.md.
         """
-        with self._telemetry.span("rate_limit"):
-            operation = pb.KeyOperation()
-            request = operation.rate_limit
-            request.key = checked_key(key)
-            request.limit = checked_uint32("limit", limit)
-            request.period_seconds = checked_seconds("period", period)
-            if burst is not None:
-                request.burst = checked_uint32("burst", burst)
-            request.cost = checked_uint32("cost", cost)
-            with self._writing((key,)):
-                response = await self._execute(NonIdempotentBatch, key, operation)
-            return RateLimitResult(
-                response.allowed,
-                response.remaining,
-                response.retry_after_seconds,
-                response.reset_after_seconds,
-            )
+        decision: RateLimitResult = await self._perform(RateLimit(key, limit, period, burst, cost))
+        return decision
 
     async def _version_with(self, key: str, value: bytes) -> int:
         """Returns the version of the key's entry if it has exactly these bytes, and otherwise 0."""
-        found = await self._execute(LookupBatch, key, pb.KeyOperation(get=pb.GetRequest(key=key)))
+        found = await self._execute(RpcOperation(LookupBatch, key, pb.GetRequest(key=key)))
         return int(found.version) if found.value == value else 0
 
     # Many keys
@@ -487,7 +402,7 @@ class Commands(ABC, Generic[Value]):
                     return await router.write_many(part, data, ttl_ms, deadlines)
                 request = pb.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
                 extra_seconds = deadlines[0] - self.nodes.time() - self._timeout
-                return {part[0]: await self._set(pb.KeyOperation(set=request), len(data[0]), extra_seconds)}
+                return {part[0]: await self._execute(SetRpc(request, len(data[0])), extra_seconds)}
 
             oversized = [key for key, data in contents.items() if len(data) > MAX_ON_STREAM]
             batched = (
@@ -695,28 +610,32 @@ class Commands(ABC, Generic[Value]):
 
     # Sending
 
-    async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
-        """Sends a request of CollectionService in a batch with others. Returns the response."""
-        with self._telemetry.span(name_of(request)):
-            if not is_write and key in self._pops.undoing:
-                self._router()  # Binds the client to the running event loop.
-                await self._pops.wait_for_returns(key, self._timeout)
-            if self._near is not None and not is_write and self._near.covers(key):
-                self._router()  # Binds the client to the running event loop, which has its own copies.
-                return await read_collection(self._near.copies, key, request, self._read_collection)
-            operation = operation_of(request)
-            if not is_write:
-                return await self._execute(LookupBatch, key, operation, request.ByteSize())
-            with self._writing((key,)):
-                return await self._execute(NonIdempotentBatch, key, operation, request.ByteSize())
+    def _perform(self, operation: Operation) -> Awaitable[Any]:
+        """Returns the result of an application's operation on a key, with its span and the near cache."""
+        if self._near is not None or self._telemetry.is_enabled or self._pops.undoing:
+            return self._perform_observed(operation)
+        if operation.size > MAX_ON_STREAM:
+            return self._execute(operation)
+        return self._router().execute(operation)
+
+    async def _perform_observed(self, operation: Operation) -> Any:
+        key = operation.key
+        with self._telemetry.span(operation.name):
+            if operation.is_write or not isinstance(operation, RpcOperation):
+                return await self._change(operation)
+            self._router()  # Binds the client to the running event loop, which has its own pops and copies.
+            await self._pops.wait_for_returns(key, self._timeout)
+            if self._near is not None and self._near.covers(key):
+                return await read_collection(self._near.copies, key, operation.request, self._read_collection)
+            return await self._execute(operation)
 
     async def _push_back(self, request: Any) -> Any:
         """Sends the push that undoes a pop."""
-        with self._telemetry.span(name_of(request)), self._writing((request.key,)):
-            return await self._execute(UpkeepBatch, request.key, operation_of(request), request.ByteSize())
+        with self._telemetry.span(name_of(request)):
+            return await self._change(RpcOperation(UpkeepBatch, request.key, request))
 
     async def _read_collection(self, key: str, request: Any) -> Any:
-        return await self._execute(LookupBatch, key, operation_of(request), request.ByteSize())
+        return await self._execute(RpcOperation(LookupBatch, key, request))
 
     async def _call(
         self,
@@ -755,28 +674,22 @@ class Commands(ABC, Generic[Value]):
             max_attempt=self._timeout / 2,
         )
 
-    def _execute(
-        self,
-        kind: type[OperationBatch],
-        key: str,
-        operation: pb.KeyOperation,
-        size: int = 0,
-        extra_seconds: float = 0,
-        *,
-        nearest: bool = False,
-    ) -> Awaitable[Any]:
-        """Executes an operation on the key, whose value has `size` bytes. Returns the response to it.
-
-        It is batched, unless it is too large or `extra_seconds` changes its timeout: then it is a unary call.
-        """
+    def _execute(self, operation: Operation, extra_seconds: float = 0) -> Awaitable[Any]:
+        """Sends an operation on the stream, unless it is too large or `extra_seconds` changes its timeout."""
         router = self._router()
-        if size <= MAX_ON_STREAM and not extra_seconds:
-            return router.execute(kind, key, operation, size, nearest)
-        return self._execute_unary(kind, key, operation, extra_seconds)
+        if operation.size <= MAX_ON_STREAM and not extra_seconds:
+            return router.execute(operation)
+        assert isinstance(operation, RpcOperation)
+        return self._execute_unary(operation, extra_seconds)
 
-    async def _execute_unary(
-        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, extra_seconds: float
-    ) -> Any:
+    async def _change(self, operation: Operation, extra_seconds: float = 0) -> Any:
+        """Like `_execute`, for an operation that outdates the near cache's copy of its key."""
+        self._router()  # Binds the client to the running event loop, which has its own copies.
+        with self._writing((operation.key,)):
+            return await self._execute(operation, extra_seconds)
+
+    async def _execute_unary(self, operation: RpcOperation, extra_seconds: float) -> Any:
+        key, kind = operation.key, operation.batch_type
         first = self._inspect(lambda router: router.stream(key).address) or ""
         if kind not in (LookupBatch, UpkeepBatch):
             extra_seconds -= await self._await_abandoned(extra_seconds)
@@ -784,8 +697,12 @@ class Commands(ABC, Generic[Value]):
         deadline = self.nodes.time() + timeout
         try:
             if kind is not LookupBatch:
-                return await self.nodes.write(call.send, timeout, first, idempotent=kind.idempotent)
-            return await self._call(call.send, idempotent=True, first=first, extra_seconds=extra_seconds)
+                response = await self.nodes.write(call.send, timeout, first, idempotent=kind.idempotent)
+            else:
+                response = await self._call(
+                    call.send, idempotent=True, first=first, extra_seconds=extra_seconds
+                )
+            return operation.result_of(response)
         except GeneratorExit:
             raise
         except BaseException as error:
@@ -813,18 +730,13 @@ class Commands(ABC, Generic[Value]):
         placement = self.placement
         return None if placement is None else placement.owners(key)[0]
 
-    async def _set(
-        self, operation: pb.KeyOperation, size: int, extra_seconds: float = 0, *, is_renewal: bool = False
-    ) -> SetResult:
-        """Sends a write whose value has `size` bytes. `extra_seconds` is added to the client's timeout."""
-        request = operation.set
-        key = request.key
-        kind = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
-        with self._writing((key,)):
-            response = await self._execute(
-                UpkeepBatch if is_renewal else kind, key, operation, size, extra_seconds
-            )
-        return SetResult(response.outcome == pb.SET_OUTCOME_STORED, response.version, response.replicas)
+    async def _set(self, request: pb.SetRequest, size: int, *, is_renewal: bool) -> SetResult:
+        """Writes the entry of a lock, whose value has `size` bytes."""
+        operation = SetRpc(request, size)
+        if is_renewal:
+            operation.batch_type = UpkeepBatch
+        written: SetResult = await self._change(operation)
+        return written
 
     def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
         return _NO_COPIES if self._near is None else self._near.copies.writing(keys)

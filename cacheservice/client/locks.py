@@ -54,7 +54,7 @@ _MAX_WRITES = 3
 class LockCalls(Protocol):
     """The methods of Client that locks use."""
 
-    async def _set(self, operation: pb.KeyOperation, size: int, *, is_renewal: bool) -> SetResult: ...
+    async def _set(self, request: pb.SetRequest, size: int, *, is_renewal: bool) -> SetResult: ...
 
     async def _version_with(self, key: str, value: bytes) -> int: ...
 
@@ -151,9 +151,7 @@ class Claim:
             valid_until = real_time() + self._ttl * (1 - MAX_DRIFT)
             self._unanswered_writes += 1
             with suppress(OutcomeUnknown):
-                written = await cache._set(
-                    pb.KeyOperation(set=request), len(self._holder), is_renewal=self.token > 0
-                )
+                written = await cache._set(request, len(self._holder), is_renewal=self.token > 0)
                 self._unanswered_writes -= 1
                 if written:
                     self._version = written.version

@@ -78,19 +78,24 @@ class Coordinator:
 
     def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]:
         """Routes a client's operations, then reads the values that their results refer to (`ValueJoin`)."""
-        attempt_ms = 0
+        attempt_ms, has_joins = 0, False
         for each in operations:
-            if isinstance(each, Write) and each.timeout_ms > attempt_ms:
-                attempt_ms = each.timeout_ms
+            if isinstance(each, Write):
+                attempt_ms = max(attempt_ms, each.timeout_ms)
+            elif isinstance(each, ReadCollection) and each.join is not None:
+                has_joins = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
         results = self.route(operations, timeout_ms, MAX_HOPS, term)
+        return self._with_joins(operations, results, timeout_ms) if has_joins else results
+
+    def _with_joins(
+        self, operations: Sequence[Operation], results: MaybeDeferred[list[Result]], timeout_ms: int
+    ) -> MaybeDeferred[list[Result]]:
         joins = [
             (row, operation.join)
             for row, operation in enumerate(operations)
             if isinstance(operation, ReadCollection) and operation.join is not None
         ]
-        if not joins:
-            return results
         join = partial(self._join, joins, self._router.new_budget(timeout_ms, MAX_HOPS))
         return self.spawn(chain(results, join)) if isinstance(results, Deferred) else join(results)
 
@@ -120,6 +125,26 @@ class Coordinator:
             if node_id is not None and node_id != self._router.node_id:
                 return self._forward(operations[0], node_id, budget, timeout_ms)
         return self.spawn(self._forwarder.execute_within(budget, operations))
+
+    def get_value(
+        self, key: str, timeout_ms: int, nearest: bool, lease: int, keep_compressed: bool
+    ) -> bytes | MaybeDeferred[Reads]:
+        """Reads one key like `get_many` with `values_only`. A plain hit on this node is just the value."""
+        ownership, keys = self._ownership, [key]
+        if (lease and ownership.refusal() is not None) or not ownership.may_read_locally(keys):
+            return self.get_many(
+                keys,
+                timeout_ms,
+                values_only=True,
+                nearest=nearest,
+                lease=lease,
+                keep_compressed=keep_compressed,
+            )
+        ownership.has_clients = True
+        found = reading.get_value(self._shard, key, lease, keep_compressed)
+        if isinstance(found, Reads) and found.leases:
+            return self._primary.commit_leases(keys, lease, found, timeout_ms)
+        return found
 
     def get_many(
         self,

@@ -18,7 +18,7 @@ class CommitObserver:
 
     def __init__(self) -> None:
         self.needs_changes = False
-        """Whether plain writes must make their changes even if no replica or journal needs them."""
+        """Whether the observer needs every change, even if no replica or journal does."""
 
     def begin_write(self, operation: Write) -> None:
         """Is called before the write is applied. May raise a CacheServiceError to refuse it."""

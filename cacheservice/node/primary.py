@@ -95,14 +95,45 @@ class Primary:
 
         If a transaction is Postponed, so are the later ones.
         """
-        results: list[Result] = []
-        changes: list[Change] = []
-        positions: list[int] = []
-        unchanged: set[int] = set()
         refusal = self._ownership.refusal()
         began = self._clock.now_ms()
         if began >= budget.deadline:
             refusal = DeadlineExceeded("the deadline passed before the operation could be executed")
+        if refusal is None and len(operations) == 1 and not isinstance(operations[0], Transaction):
+            return self._apply_alone(budget, operations, began)
+        return self._apply_batch(budget, operations, began, refusal)
+
+    def _apply_alone(
+        self, budget: RequestBudget, operations: Sequence[Operation], began: int
+    ) -> MaybeDeferred[list[Result]]:
+        """Applies the only operation of a request, whose result need not share a message with others."""
+        operation = operations[0]
+        result: Result
+        try:
+            result, change = self._apply_one(operation)
+            self._note_server(operation.key, result)
+        except CacheServiceError as error:
+            result, change = error.without_traceback(), None
+        if change is not None:
+            if not self._needs_commit():
+                return [_acknowledged(operation, result, 1)]
+            return self._commit_results(budget, operations, [result], [change], [0], set(), began)
+        if not self._needs_confirmation(operation, result):
+            return [result]
+        changes = self._confirmations(operation, result)
+        return self._commit_results(budget, operations, [result], changes, [0] * len(changes), {0}, began)
+
+    def _apply_batch(
+        self,
+        budget: RequestBudget,
+        operations: Sequence[Operation],
+        began: int,
+        refusal: CacheServiceError | None,
+    ) -> MaybeDeferred[list[Result]]:
+        results: list[Result] = []
+        changes: list[Change] = []
+        positions: list[int] = []
+        unchanged: set[int] = set()
         omitted: set[int] = set()
         sizes = reading.sizes(self._shard, operations) if len(operations) > 1 else [0]
         if any(sizes):
@@ -143,13 +174,9 @@ class Primary:
                     result, change = self._apply_one(operation)
                 else:
                     result = self._apply_read_only(operation, refusal)
-                if isinstance(result, CollectionRead):
-                    if is_limited and used + result.size > room:
-                        raise too_large()
-                    if result.copy_ttl_ms is not None and self._ownership.is_first_owner(operation.key):
-                        result.owner_epoch = self._ownership.ring_epoch()
-                elif isinstance(result, GetResult) and not self._ownership.matches_gossip():
-                    result.from_replica = not self._ownership.is_first_owner(operation.key)
+                if isinstance(result, CollectionRead) and is_limited and used + result.size > room:
+                    raise too_large()
+                self._note_server(operation.key, result)
                 used += result_bytes(operation, result)
             except CacheServiceError as error:
                 result = error.without_traceback()
@@ -164,6 +191,33 @@ class Primary:
                 changes += confirmations
                 positions += [position] * len(confirmations)
             results.append(result)
+        return self._commit_results(budget, operations, results, changes, positions, unchanged, began)
+
+    def _note_server(self, key: str, result: Result) -> None:
+        """Tells near caches whether a read comes from the node that they watch for the key."""
+        if isinstance(result, CollectionRead):
+            if result.copy_ttl_ms is not None and self._ownership.is_first_owner(key):
+                result.owner_epoch = self._ownership.ring_epoch()
+        elif isinstance(result, GetResult) and not self._ownership.matches_gossip():
+            result.from_replica = not self._ownership.is_first_owner(key)
+
+    def _needs_commit(self) -> bool:
+        """Whether a change concerns a replica, a journal or an observer."""
+        return (
+            self._ownership.needs_replication or self._shard.disk.has_journal or self.observer.needs_changes
+        )
+
+    def _commit_results(
+        self,
+        budget: RequestBudget,
+        operations: Sequence[Operation],
+        results: list[Result],
+        changes: list[Change],
+        positions: list[int],
+        unchanged: set[int],
+        began: int,
+    ) -> MaybeDeferred[list[Result]]:
+        """Commits the changes. `positions` has the operation of each; `unchanged` those that only confirm."""
         if not changes:
             return results
         takeover = self._takeover(
@@ -278,8 +332,7 @@ class Primary:
             return None
         if self._shard.completions.may_be_overtaken(keys, request_ids):
             return None
-        needs_commit = self._ownership.needs_replication or disk.has_journal or observer.needs_changes
-        versions, errors, changes = writing.set_many(self._shard, rows, with_changes=needs_commit)
+        versions, errors, changes = writing.set_many(self._shard, rows, with_changes=self._needs_commit())
         observer.record_many(changes)
         if self._forked.is_listing:
             for change in changes:

@@ -11,7 +11,7 @@ import errno
 import socket
 import ssl
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from time import monotonic
@@ -36,6 +36,7 @@ from cacheservice.rpc.http2.headers import (
 from cacheservice.rpc.http2.memory_budget import CALL_BYTES, FREE_CALLS_BYTES, HEADER_COPIES
 from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, MAX_AGE_SECONDS, PING_TIMEOUT_SECONDS
 from cacheservice.rpc.server import (
+    MIN_SHED_SECONDS,
     Aborted,
     CallCheck,
     Method,
@@ -331,13 +332,19 @@ class _PipelinedCall:
         try:
             while (message := await self._read(stopping)) is not None:
                 arrived = self._arrivals.arrival_time()
-                whole, split = parse_request(self._parse, message), self._pipeline.split
-                for request in (whole,) if split is None else split(whole):
+                for request in self._requests_in(message):
                     await self._write_until(lambda: len(self._in_flight) < MAX_IN_FLIGHT)
                     self._begin(request, arrived)
             await self._write_until(lambda: not self._in_flight)
         finally:
             stopping.remove_done_callback(self._wake)
+
+    def _requests_in(self, message: bytes) -> Iterable[Any]:
+        read, split = self._pipeline.read, self._pipeline.split
+        if read is not None and (request := read(message)) is not None:
+            return (request,)
+        whole = parse_request(self._parse, message)
+        return (whole,) if split is None else split(whole)
 
     async def _read(self, stopping: asyncio.Future[None]) -> bytes | None:
         """Writes responses until the next message arrives. Returns None if no more messages are accepted."""
@@ -367,7 +374,7 @@ class _PipelinedCall:
         waited, expected = self._arrivals.wait(arrived)
         if tracker is not None:
             tracker.start()
-        refusal = None if shed is None else shed(request, waited, expected)
+        refusal = None if shed is None or expected < MIN_SHED_SECONDS else shed(request, waited, expected)
         response = refusal or self._pipeline.begin(request)
         if isinstance(response, bytes):
             self.send(response)

@@ -45,6 +45,8 @@ _log = logging.getLogger(__name__)
 
 OVERLOAD_RETRY_MS: Final = 100
 """Time after which callers should retry when the node is overloaded."""
+MIN_SHED_SECONDS: Final = 0.001
+"""Expected latency below which no request is shed, because timeouts are whole milliseconds."""
 LATE_SECONDS: Final = 0.01
 """Latency from which a request counts as slow."""
 
@@ -166,6 +168,7 @@ class Pipeline:
         self,
         begin: Callable[[Any], MaybePending],
         *,
+        read: Callable[[bytes], Any] | None = None,
         split: Callable[[Any], Iterable[Any]] | None = None,
         shed: Callable[[Any, float, float], bytes | None] | None = None,
         on_slow: OnSlow | None = None,
@@ -173,11 +176,13 @@ class Pipeline:
     ) -> None:
         self.begin = begin
         """Starts one request. The server calls it in the order of arrival."""
+        self.read = read
+        """Returns the only request of a small message without the method's parser, or None if it cannot."""
         self.split = split
         """Returns the requests in a message. By default, each message is one request."""
         self.shed = shed
-        """Gets each request before `begin`, with the seconds that it has waited and its expected latency.
-        Returns a response that refuses the request, or None to accept it."""
+        """Gets a request before `begin`, with the seconds that it has waited and its expected latency, if
+        that is at least MIN_SHED_SECONDS. Returns a response that refuses it, or None to accept it."""
         self.on_slow = on_slow
         self.budget = budget
         """A separate memory budget for the caller's connection. Requests in flight do not count towards it,

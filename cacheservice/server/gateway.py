@@ -183,7 +183,7 @@ class Gateway:
         return wait_ms if is_known and self._access.principal(caller).write.allows(key) else 0
 
     def is_strict(self, key: str) -> bool:
-        return self._node.shard.namespaces.of(key).is_strict
+        return self._ownership.is_strict(key)
 
     def any_strict(self, rows: list[Row]) -> bool:
         """Whether a row is in a strict namespace, where even an unconditional write needs its request id."""
@@ -198,6 +198,8 @@ class Gateway:
         not count towards `max_in_flight`.
         """
         timeout = self._admit(caller, timeout_ms)
+        if not (self._has_rules or wait_ms):
+            return self._in_flight(caller, self._coordinator.execute(operations, timeout))
         denied: Errors = self._access.denied_operations(caller, operations) if self._has_rules else {}
         allowed = without_rows(list(operations), denied) if denied else operations
         results = self._in_flight(caller, self._coordinator.execute(allowed, timeout))
@@ -215,6 +217,24 @@ class Gateway:
         if self._has_rules:
             self._access.denied_keys(caller, [operation.key], reads=False, writes=False)  # The rate limit.
         return self._in_flight(caller, self._coordinator.execute([operation], timeout))
+
+    def get_value(
+        self,
+        caller: Caller,
+        key: str,
+        timeout_ms: int | None,
+        nearest: bool = False,
+        lease: int = 0,
+        keep_compressed: bool = False,
+    ) -> bytes | MaybeDeferred[Reads]:
+        """Reads one key; see `Coordinator.get_value`. Raises PermissionDenied."""
+        timeout = self._admit(caller, timeout_ms)
+        if self._has_rules and (
+            denied := self._access.denied_keys(caller, [key], reads=True, writes=lease > 0)
+        ):
+            raise denied[0]
+        found = self._coordinator.get_value(key, timeout, nearest, lease, keep_compressed)
+        return self._in_flight(caller, found) if isinstance(found, Deferred) else found
 
     def get_many(
         self,

@@ -264,6 +264,84 @@ TOUCH_OUTCOME_NOT_FOUND: TouchOutcome.ValueType  # 2
 """There is no such entry, or it has expired."""
 Global___TouchOutcome: _TypeAlias = TouchOutcome  # noqa: Y015
 
+class _FlatKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FlatKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FLAT_KIND_UNSPECIFIED: _FlatKind.ValueType  # 0
+    """Not valid."""
+    FLAT_KIND_GET: _FlatKind.ValueType  # 1
+    """Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a hot key, a
+    compressed value or a lease, gets GetResultColumns instead.
+    """
+    FLAT_KIND_GET_NEAREST: _FlatKind.ValueType  # 2
+    """As GET, with READ_PREFERENCE_NEAREST."""
+    FLAT_KIND_GET_OR_LEASE: _FlatKind.ValueType  # 3
+    """As GET, and asks for the lease with `short_first`."""
+    FLAT_KIND_SET: _FlatKind.ValueType  # 4
+    """Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas."""
+    FLAT_KIND_SET_IF_ABSENT: _FlatKind.ValueType  # 5
+    """As SET, if the key has no entry."""
+    FLAT_KIND_DELETE: _FlatKind.ValueType  # 6
+    """Removes the entry -> `outcome` is a DeleteOutcome, and `version`."""
+    FLAT_KIND_TOUCH: _FlatKind.ValueType  # 7
+    """Sets `ttl_ms` -> `outcome` is a TouchOutcome, and `version`."""
+    FLAT_KIND_INCREMENT: _FlatKind.ValueType  # 8
+    """`first` is delta, `second` initial, `third` 1 for if_present, and `ttl_ms` -> `first` is the value; `version`,
+    which is 0 if no counter was found.
+    """
+    FLAT_KIND_RATE_LIMIT: _FlatKind.ValueType  # 9
+    """`first` is limit, `second` burst, `third` cost, and `ttl_ms` the period -> `outcome` is 1 if allowed; `first`
+    is remaining, `second` retry_after_ms, `third` reset_after_ms, and `version`.
+    """
+    FLAT_KIND_KEY_RPC: _FlatKind.ValueType  # 10
+    """`value` is the serialised request with the field number `first` in KeyOperation, but not `renew` or
+    `collection`. `key` must be that request's key -> `value` is the serialised response.
+    """
+    FLAT_KIND_COLLECTION_RPC: _FlatKind.ValueType  # 11
+    """As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first."""
+
+class FlatKind(_FlatKind, metaclass=_FlatKindEnumTypeWrapper):
+    """The operation of a FlatRequest. Each comment names the fields that it uses, and after the arrow those of its
+    FlatResponse. Bounds, rights and errors are those of the same operation in a batch.
+    """
+
+FLAT_KIND_UNSPECIFIED: FlatKind.ValueType  # 0
+"""Not valid."""
+FLAT_KIND_GET: FlatKind.ValueType  # 1
+"""Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a hot key, a
+compressed value or a lease, gets GetResultColumns instead.
+"""
+FLAT_KIND_GET_NEAREST: FlatKind.ValueType  # 2
+"""As GET, with READ_PREFERENCE_NEAREST."""
+FLAT_KIND_GET_OR_LEASE: FlatKind.ValueType  # 3
+"""As GET, and asks for the lease with `short_first`."""
+FLAT_KIND_SET: FlatKind.ValueType  # 4
+"""Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas."""
+FLAT_KIND_SET_IF_ABSENT: FlatKind.ValueType  # 5
+"""As SET, if the key has no entry."""
+FLAT_KIND_DELETE: FlatKind.ValueType  # 6
+"""Removes the entry -> `outcome` is a DeleteOutcome, and `version`."""
+FLAT_KIND_TOUCH: FlatKind.ValueType  # 7
+"""Sets `ttl_ms` -> `outcome` is a TouchOutcome, and `version`."""
+FLAT_KIND_INCREMENT: FlatKind.ValueType  # 8
+"""`first` is delta, `second` initial, `third` 1 for if_present, and `ttl_ms` -> `first` is the value; `version`,
+which is 0 if no counter was found.
+"""
+FLAT_KIND_RATE_LIMIT: FlatKind.ValueType  # 9
+"""`first` is limit, `second` burst, `third` cost, and `ttl_ms` the period -> `outcome` is 1 if allowed; `first`
+is remaining, `second` retry_after_ms, `third` reset_after_ms, and `version`.
+"""
+FLAT_KIND_KEY_RPC: FlatKind.ValueType  # 10
+"""`value` is the serialised request with the field number `first` in KeyOperation, but not `renew` or
+`collection`. `key` must be that request's key -> `value` is the serialised response.
+"""
+FLAT_KIND_COLLECTION_RPC: FlatKind.ValueType  # 11
+"""As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first."""
+Global___FlatKind: _TypeAlias = FlatKind  # noqa: Y015
+
 @_typing.final
 class LeaseOptions(_message.Message):
     """Requests the lease of a key, the right to load its value from the origin (Nishtala et al., "Scaling Memcache at
@@ -1588,6 +1666,205 @@ class KeyOperations(_message.Message):
 Global___KeyOperations: _TypeAlias = KeyOperations  # noqa: Y015
 
 @_typing.final
+class FlatRequest(_message.Message):
+    """The first attempt of one operation, for a caller that has nothing to combine it with. A retry is an ordinary batch.
+
+    Set every field, even to 0, and no other field of the ExchangeRequest. The numbers then have fixed positions, and
+    a node reads a message of less than 32 KiB without a protobuf parser. Other encodings mean the same, but are
+    slower. Errors are in `refused` or `errors`, and a result of 32 KiB or more has the form of a batch.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BATCH_ID_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    SECOND_FIELD_NUMBER: _builtins.int
+    THIRD_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    batch_id: _builtins.int
+    """As in ExchangeRequest, whose own batch_id, timeout_ms, deadline_ms and attempt are ignored."""
+    timeout_ms: _builtins.int
+    """As in ExchangeRequest. With a request_id, it is also Attempt.timeout_ms."""
+    deadline_ms: _builtins.int
+    """As in ExchangeRequest."""
+    request_id: _builtins.int
+    """As in Attempt; 0 for a read."""
+    kind: Global___FlatKind.ValueType
+    """The operation."""
+    ttl_ms: _builtins.int
+    """A duration in milliseconds, of at most ten years; see FlatKind."""
+    first: _builtins.int
+    """See FlatKind."""
+    second: _builtins.int
+    """See FlatKind."""
+    third: _builtins.int
+    """See FlatKind."""
+    key: _builtins.str
+    """The key, 1 to 1,024 bytes."""
+    value: _builtins.bytes
+    """See FlatKind."""
+    def __init__(
+        self,
+        *,
+        batch_id: _builtins.int | None = ...,
+        timeout_ms: _builtins.int | None = ...,
+        deadline_ms: _builtins.int | None = ...,
+        request_id: _builtins.int | None = ...,
+        kind: Global___FlatKind.ValueType | None = ...,
+        ttl_ms: _builtins.int | None = ...,
+        first: _builtins.int | None = ...,
+        second: _builtins.int | None = ...,
+        third: _builtins.int | None = ...,
+        key: _builtins.str | None = ...,
+        value: _builtins.bytes | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_batch_id", b"_batch_id", "_deadline_ms", b"_deadline_ms", "_first", b"_first", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_second", b"_second", "_third", b"_third", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "first", b"first", "key", b"key", "kind", b"kind", "request_id", b"request_id", "second", b"second", "third", b"third", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_batch_id", b"_batch_id", "_deadline_ms", b"_deadline_ms", "_first", b"_first", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_second", b"_second", "_third", b"_third", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "first", b"first", "key", b"key", "kind", b"kind", "request_id", b"request_id", "second", b"second", "third", b"third", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__batch_id: _TypeAlias = _typing.Literal["batch_id"]  # noqa: Y015
+    _WhichOneofArgType__batch_id: _TypeAlias = _typing.Literal["_batch_id", b"_batch_id"]  # noqa: Y015
+    _WhichOneofReturnType__deadline_ms: _TypeAlias = _typing.Literal["deadline_ms"]  # noqa: Y015
+    _WhichOneofArgType__deadline_ms: _TypeAlias = _typing.Literal["_deadline_ms", b"_deadline_ms"]  # noqa: Y015
+    _WhichOneofReturnType__first: _TypeAlias = _typing.Literal["first"]  # noqa: Y015
+    _WhichOneofArgType__first: _TypeAlias = _typing.Literal["_first", b"_first"]  # noqa: Y015
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    _WhichOneofReturnType__kind: _TypeAlias = _typing.Literal["kind"]  # noqa: Y015
+    _WhichOneofArgType__kind: _TypeAlias = _typing.Literal["_kind", b"_kind"]  # noqa: Y015
+    _WhichOneofReturnType__request_id: _TypeAlias = _typing.Literal["request_id"]  # noqa: Y015
+    _WhichOneofArgType__request_id: _TypeAlias = _typing.Literal["_request_id", b"_request_id"]  # noqa: Y015
+    _WhichOneofReturnType__second: _TypeAlias = _typing.Literal["second"]  # noqa: Y015
+    _WhichOneofArgType__second: _TypeAlias = _typing.Literal["_second", b"_second"]  # noqa: Y015
+    _WhichOneofReturnType__third: _TypeAlias = _typing.Literal["third"]  # noqa: Y015
+    _WhichOneofArgType__third: _TypeAlias = _typing.Literal["_third", b"_third"]  # noqa: Y015
+    _WhichOneofReturnType__timeout_ms: _TypeAlias = _typing.Literal["timeout_ms"]  # noqa: Y015
+    _WhichOneofArgType__timeout_ms: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms"]  # noqa: Y015
+    _WhichOneofReturnType__ttl_ms: _TypeAlias = _typing.Literal["ttl_ms"]  # noqa: Y015
+    _WhichOneofArgType__ttl_ms: _TypeAlias = _typing.Literal["_ttl_ms", b"_ttl_ms"]  # noqa: Y015
+    _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
+    _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__batch_id) -> _WhichOneofReturnType__batch_id | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deadline_ms) -> _WhichOneofReturnType__deadline_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__first) -> _WhichOneofReturnType__first | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__kind) -> _WhichOneofReturnType__kind | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__request_id) -> _WhichOneofReturnType__request_id | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__second) -> _WhichOneofReturnType__second | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__third) -> _WhichOneofReturnType__third | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__timeout_ms) -> _WhichOneofReturnType__timeout_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_ms) -> _WhichOneofReturnType__ttl_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
+
+Global___FlatRequest: _TypeAlias = FlatRequest  # noqa: Y015
+
+@_typing.final
+class FlatResponse(_message.Message):
+    """The result of a FlatRequest that has succeeded. Every field is set, and no other field of the ExchangeResponse."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BATCH_ID_FIELD_NUMBER: _builtins.int
+    RING_EPOCH_FIELD_NUMBER: _builtins.int
+    CLOCK_MS_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    SECOND_FIELD_NUMBER: _builtins.int
+    THIRD_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    batch_id: _builtins.int
+    """The request's batch_id."""
+    ring_epoch: _builtins.int
+    """As in ExchangeResponse."""
+    clock_ms: _builtins.int
+    """As in ExchangeResponse."""
+    outcome: _builtins.int
+    """See FlatKind."""
+    version: _builtins.int
+    """The entry's version after a write."""
+    first: _builtins.int
+    """See FlatKind."""
+    second: _builtins.int
+    """See FlatKind."""
+    third: _builtins.int
+    """See FlatKind."""
+    value: _builtins.bytes
+    """See FlatKind."""
+    def __init__(
+        self,
+        *,
+        batch_id: _builtins.int | None = ...,
+        ring_epoch: _builtins.int | None = ...,
+        clock_ms: _builtins.int | None = ...,
+        outcome: _builtins.int | None = ...,
+        version: _builtins.int | None = ...,
+        first: _builtins.int | None = ...,
+        second: _builtins.int | None = ...,
+        third: _builtins.int | None = ...,
+        value: _builtins.bytes | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_batch_id", b"_batch_id", "_clock_ms", b"_clock_ms", "_first", b"_first", "_outcome", b"_outcome", "_ring_epoch", b"_ring_epoch", "_second", b"_second", "_third", b"_third", "_value", b"_value", "_version", b"_version", "batch_id", b"batch_id", "clock_ms", b"clock_ms", "first", b"first", "outcome", b"outcome", "ring_epoch", b"ring_epoch", "second", b"second", "third", b"third", "value", b"value", "version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_batch_id", b"_batch_id", "_clock_ms", b"_clock_ms", "_first", b"_first", "_outcome", b"_outcome", "_ring_epoch", b"_ring_epoch", "_second", b"_second", "_third", b"_third", "_value", b"_value", "_version", b"_version", "batch_id", b"batch_id", "clock_ms", b"clock_ms", "first", b"first", "outcome", b"outcome", "ring_epoch", b"ring_epoch", "second", b"second", "third", b"third", "value", b"value", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__batch_id: _TypeAlias = _typing.Literal["batch_id"]  # noqa: Y015
+    _WhichOneofArgType__batch_id: _TypeAlias = _typing.Literal["_batch_id", b"_batch_id"]  # noqa: Y015
+    _WhichOneofReturnType__clock_ms: _TypeAlias = _typing.Literal["clock_ms"]  # noqa: Y015
+    _WhichOneofArgType__clock_ms: _TypeAlias = _typing.Literal["_clock_ms", b"_clock_ms"]  # noqa: Y015
+    _WhichOneofReturnType__first: _TypeAlias = _typing.Literal["first"]  # noqa: Y015
+    _WhichOneofArgType__first: _TypeAlias = _typing.Literal["_first", b"_first"]  # noqa: Y015
+    _WhichOneofReturnType__outcome: _TypeAlias = _typing.Literal["outcome"]  # noqa: Y015
+    _WhichOneofArgType__outcome: _TypeAlias = _typing.Literal["_outcome", b"_outcome"]  # noqa: Y015
+    _WhichOneofReturnType__ring_epoch: _TypeAlias = _typing.Literal["ring_epoch"]  # noqa: Y015
+    _WhichOneofArgType__ring_epoch: _TypeAlias = _typing.Literal["_ring_epoch", b"_ring_epoch"]  # noqa: Y015
+    _WhichOneofReturnType__second: _TypeAlias = _typing.Literal["second"]  # noqa: Y015
+    _WhichOneofArgType__second: _TypeAlias = _typing.Literal["_second", b"_second"]  # noqa: Y015
+    _WhichOneofReturnType__third: _TypeAlias = _typing.Literal["third"]  # noqa: Y015
+    _WhichOneofArgType__third: _TypeAlias = _typing.Literal["_third", b"_third"]  # noqa: Y015
+    _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
+    _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+    _WhichOneofReturnType__version: _TypeAlias = _typing.Literal["version"]  # noqa: Y015
+    _WhichOneofArgType__version: _TypeAlias = _typing.Literal["_version", b"_version"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__batch_id) -> _WhichOneofReturnType__batch_id | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__clock_ms) -> _WhichOneofReturnType__clock_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__first) -> _WhichOneofReturnType__first | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__outcome) -> _WhichOneofReturnType__outcome | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ring_epoch) -> _WhichOneofReturnType__ring_epoch | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__second) -> _WhichOneofReturnType__second | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__third) -> _WhichOneofReturnType__third | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__version) -> _WhichOneofReturnType__version | None: ...
+
+Global___FlatResponse: _TypeAlias = FlatResponse  # noqa: Y015
+
+@_typing.final
 class ExchangeRequest(_message.Message):
     """One batch from the caller."""
 
@@ -1599,6 +1876,7 @@ class ExchangeRequest(_message.Message):
     SET_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
+    FLAT_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
@@ -1632,6 +1910,10 @@ class ExchangeRequest(_message.Message):
         """Any mix of single-key operations."""
 
     @_builtins.property
+    def flat(self) -> Global___FlatRequest:
+        """One operation, in the form that costs the least."""
+
+    @_builtins.property
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExchangeRequest]:
         """Further batches, executed in order after this one. Each gets its own response. One message with several batches
         is cheaper than one message for each.
@@ -1660,17 +1942,18 @@ class ExchangeRequest(_message.Message):
         set: Global___SetColumns | None = ...,
         delete: Global___DeleteColumns | None = ...,
         operations: Global___KeyOperations | None = ...,
+        flat: Global___FlatRequest | None = ...,
         more: _abc.Iterable[Global___ExchangeRequest] | None = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         deadline_ms: _builtins.int = ...,
         attempt: _collections_pb2.Attempt | None = ...,
         request_offsets: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "delete", b"delete", "get", b"get", "operations", b"operations", "set", b"set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "delete", b"delete", "flat", b"flat", "get", b"get", "operations", b"operations", "set", b"set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "get", b"get", "more", b"more", "operations", b"operations", "request_offsets", b"request_offsets", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "flat", b"flat", "get", b"get", "more", b"more", "operations", b"operations", "request_offsets", b"request_offsets", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations"]  # noqa: Y015
+    _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations", "flat"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_batch) -> _WhichOneofReturnType_batch | None: ...
 
@@ -2057,6 +2340,7 @@ class ExchangeResponse(_message.Message):
     SET_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
+    FLAT_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     DICTIONARY_FIELD_NUMBER: _builtins.int
@@ -2086,6 +2370,10 @@ class ExchangeResponse(_message.Message):
         """Results of single-key operations."""
 
     @_builtins.property
+    def flat(self) -> Global___FlatResponse:
+        """The result of a FlatRequest."""
+
+    @_builtins.property
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExchangeError]:
         """The keys that failed; usually empty."""
 
@@ -2106,16 +2394,17 @@ class ExchangeResponse(_message.Message):
         set: Global___SetResultColumns | None = ...,
         delete: Global___DeleteResultColumns | None = ...,
         operations: Global___KeyResults | None = ...,
+        flat: Global___FlatResponse | None = ...,
         errors: _abc.Iterable[Global___ExchangeError] | None = ...,
         refused: _status_pb2.Status | None = ...,
         dictionary: Global___Dictionary | None = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "clock_ms", b"clock_ms", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "clock_ms", b"clock_ms", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations"]  # noqa: Y015
+    _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations", "flat"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_batch) -> _WhichOneofReturnType_batch | None: ...
 

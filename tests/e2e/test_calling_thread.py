@@ -259,7 +259,7 @@ def test_the_calls_that_interrupt_a_leader_share_a_session(cache: SyncClient) ->
 
 
 def test_close_does_not_fail_behind_a_stuck_leader(cache: SyncClient) -> None:
-    session = cache._commands._router().session()
+    session = cache._commands._sessions.current()
     session.is_retired = True
     cache.close()
     session.retire()

@@ -34,12 +34,13 @@ from cacheservice.rpc.http2.frames import (
 )
 from cacheservice.rpc.http2.headers import END, request_headers
 from cacheservice.rpc.http2.server import Server
-from cacheservice.server.codecs import columns, decode, encode, gossip, peer, replication, watch
+from cacheservice.server.codecs import columns, decode, encode, flat, gossip, peer, replication, watch
 from cacheservice.server.codecs.export import scan_cursor_of
 from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.flat import FlatRequest
 from cacheservice.wire.format import parse_request
 from tests.fuzz import resp, shortcuts
 from tests.unit.rpc.both_ends import Heard, joining
@@ -60,14 +61,19 @@ def exchange(message: pb.ExchangeRequest) -> None:
     shard = new_shard()
     for request in requests(message):
         with suppress(CacheServiceError):
+            if isinstance(request, FlatRequest):
+                operation = flat.operation(request, BOUNDS)
+                if response := flat.response(request, operation, writing.apply(shard, operation)[0]):
+                    response.serialize(request.batch_id, 0, 0)
+                continue
             match request.WhichOneof("batch"):
                 case "get":
                     keys = columns.keys(request.get.keys)
                     decode.is_nearest(request.get.read_preference)
                     decode.lease_wait_ms(request.get)
                     reads = reading.get_many(shard, keys.keys, lease=request.get.HasField("lease"))
-                    response = columns.reads(reads.with_refused(keys.refused), is_whole=False)
-                    columns.with_reads(response.SerializeToString(), reads.outcomes, reads.values)
+                    others = columns.reads(reads.with_refused(keys.refused), is_whole=False)
+                    columns.with_reads(others.SerializeToString(), reads.outcomes, reads.values)
                 case "set":
                     entries = columns.entries(request.set, BOUNDS)
                     rows = rows_of(entries.keys, entries.values, entries.ttl_ms, entries.stale_ms)

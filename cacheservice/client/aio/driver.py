@@ -88,9 +88,8 @@ class AsyncioLink(Link):
             self.reopen()
 
     def send(self, message: bytes, batches: list[Batch]) -> None:
-        del batches
         if self.call is not None:
-            self.call.stream.send(message)
+            self.call.stream.send(message, batches[0].lone is not None)
 
     def probe(self, seconds: float) -> None:
         if self.call is not None:

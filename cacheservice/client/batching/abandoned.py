@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from cacheservice.client.batching.batch import Batch
+from cacheservice.client.batching.batch import Batch, RevocationBatch
 from cacheservice.client.batching.callers import Future
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.nodes import NO_RESPONSE, error_of
 from cacheservice.errors import InvalidArgument
 from cacheservice.rpc.channel import CallFailed
@@ -50,13 +51,15 @@ class UnansweredWrite:
         # InvalidArgument means that the id has a record already: the write itself came first.
         return revocation.exception() is None or isinstance(revocation.exception(), InvalidArgument)
 
-    def revoke(self, result: Future[Any]) -> pb.KeyOperation:
+    def revoke(self, result: Future[Any]) -> RpcOperation:
         """Returns the operation that revokes the write. Its response must go to `result`."""
         self.revocation = result
         result.add_done_callback(lambda done: done.exception())  # Or asyncio would log a failure.
         attempt = Attempt(request_id=self.request_id, retry_window_ms=1)
-        return pb.KeyOperation(
-            delete=pb.DeleteRequest(key=self.key, if_version=_NO_SUCH_VERSION, attempt=attempt)
+        return RpcOperation(
+            RevocationBatch,
+            self.key,
+            pb.DeleteRequest(key=self.key, if_version=_NO_SUCH_VERSION, attempt=attempt),
         )
 
 

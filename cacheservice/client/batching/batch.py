@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import repeat
 from math import ceil
-from time import monotonic
 from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from google.rpc.status_pb2 import Status
@@ -18,9 +17,9 @@ from cacheservice.client.batching.callers import (
     MultiKeyCaller,
     ResultReceiver,
     SharedRows,
+    SingleKeyCallers,
     check_rows,
 )
-from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import NO_RESPONSE, is_inconclusive, outcome_unknown
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import (
@@ -34,6 +33,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_ATTEMPT_SECONDS, MAX_TRACES
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.flat import FlatRequest, FlatResponse
 from cacheservice.wire.status import from_status
 
 _RETRYABLE = (Unavailable, NoOwnerReachable, NotReady, WrongOwner)
@@ -41,7 +41,8 @@ _RETRYABLE = (Unavailable, NoOwnerReachable, NotReady, WrongOwner)
 _MISS: Final[int] = pb.GET_OUTCOME_MISS
 NO_VALUE: Final = (pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_ABSENT)
 """Outcomes of reads that return no value."""
-_new_tuple: Final[Any] = tuple.__new__
+DELETED: Final[int] = pb.DELETE_OUTCOME_DELETED
+new_tuple: Final[Any] = tuple.__new__
 """Creates a named tuple in half the time of its own constructor, which is interpreted."""
 
 Deadlines = tuple[float, float]
@@ -69,6 +70,7 @@ class Batch(ABC):
         "is_multi_key",
         "is_presumed_lost",
         "keys",
+        "lone",
         "maybe_executed",
         "node",
         "offsets",
@@ -98,6 +100,8 @@ class Batch(ABC):
         Such batches wait in a queue of their own, apart from batches that combine the single-key operations
         of many callers.
         """
+        self.lone: Operation | None = None
+        """The only operation, if the batch was sent as a flat message."""
         self.sent_at = 0.0
         self.node = ""
         """Address of the node that the batch was last sent to."""
@@ -141,8 +145,8 @@ class Batch(ABC):
             return MULTI_KEY
         return CHANGES if self.changed else READS
 
-    def mark_sent(self, now: float, node: str) -> None:
-        """Records that the batch is sent to the address `node`."""
+    def mark_sent(self, now: float, node: str, unused_id: int) -> None:
+        """Records that the batch is sent to the address `node`. A new write counts from `unused_id`."""
         self.sent_at = now
         self.node = node
         self.holds_slot = True
@@ -152,12 +156,14 @@ class Batch(ABC):
         elif self.request_id:
             self.maybe_executed |= self.idempotent  # Nodes do not say whether such a write was applied.
         elif self.changed:
-            self.request_id, self.first_sent_at = _new_request_id(), now
+            self.request_id, self.first_sent_at = unused_id, now
 
     def cancelled_rows(self) -> Sequence[int]:
         """Returns the rows of a batch of writes whose callers have been cancelled."""
         if self.is_multi_key:
             return range(len(self.keys) if self.receiver.is_done else 0)
+        if len(self.keys) == 1:
+            return (0,) if self.receiver.is_done else ()
         futures = self.receiver.awaited()
         # This runs twice for each write, and `map` looks the method up only once.
         if not (futures and any(map(type(futures[0]).done, futures))):
@@ -178,7 +184,7 @@ class Batch(ABC):
             attempt.request_id = self.request_id
             attempt.timeout_ms = max(1, int((expires_at - self.sent_at) * 1_000))
             if self.maybe_executed:
-                attempt.retry_window_ms = _window_ms(expires_at - self.first_sent_at)
+                attempt.retry_window_ms = window_ms(expires_at - self.first_sent_at)
             if self.offsets:
                 request.request_offsets.extend(self.offsets)
         self._fill(request)
@@ -350,7 +356,7 @@ class WriteBatch(Batch):
         columns = response.set
         versions: list[Any] = columns.versions[:]
         replicas: list[Any] = columns.replicas[:]
-        return [_new_tuple(SetResult, (True, version, replicas[row])) for row, version in enumerate(versions)]
+        return [new_tuple(SetResult, (True, version, replicas[row])) for row, version in enumerate(versions)]
 
     def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
         return WriteBatch(
@@ -376,7 +382,7 @@ class DeleteBatch(Batch):
         return self.keys
 
     def results(self, response: pb.ExchangeResponse) -> list[bool]:
-        return [outcome == pb.DELETE_OUTCOME_DELETED for outcome in response.delete.outcomes[:]]
+        return [outcome == DELETED for outcome in response.delete.outcomes[:]]
 
     def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
         return DeleteBatch([self.keys[row] for row in rows], receiver, self.deadlines)
@@ -387,12 +393,12 @@ def is_retryable(error: CacheServiceError) -> bool:
     return type(error) in _RETRYABLE
 
 
-def _new_request_id() -> int:
-    # Not from `random`, which applications seed.
+def new_request_id() -> int:
+    """Returns a random id that leaves room for as many following ones. Applications seed `random`."""
     return (int.from_bytes(os.urandom(8)) >> 3) + 1
 
 
-def _window_ms(seconds: float) -> int:
+def window_ms(seconds: float) -> int:
     return min(max(0, ceil(seconds * 1_000)) + 1, 2**32 - 1)
 
 
@@ -548,7 +554,7 @@ class LeasedReadBatch(ReadBatch):
         outcomes: list[Any] = columns.outcomes[:]
         check_rows(values, len(outcomes))
         found: list[Any] = [
-            _new_tuple(
+            new_tuple(
                 LeasedRead,
                 (None if outcome in NO_VALUE else values[row], outcome != _MISS, b"", None, None, 0, False),
             )
@@ -579,27 +585,15 @@ class LeasedCopyBatch(LeasedReadBatch):
         ]
 
 
-_RPCS: Final = {
-    "get": "Get",
-    "set": "Set",
-    "delete": "Delete",
-    "touch": "Touch",
-    "increment": "Increment",
-    "rate_limit": "RateLimit",
-    "release": "ReleaseLease",
-}
-"""Names of the unary rpcs, by field of KeyOperation. Collection rpcs are named after their fields."""
-
-
 class OperationBatch(Batch):
-    """A batch of idempotent writes of any kind. The result of each row is its unary rpc's response."""
+    """A batch of idempotent writes of any kind. The result of each row is that of its Operation."""
 
     __slots__ = ("operations",)
 
     def __init__(
         self,
         keys: list[str],
-        operations: list[pb.KeyOperation],
+        operations: list[Operation],
         receiver: ResultReceiver,
         deadlines: Deadlines,
     ) -> None:
@@ -607,16 +601,17 @@ class OperationBatch(Batch):
         self.operations = operations
 
     def _fill(self, request: pb.ExchangeRequest) -> None:
-        operations = request.operations.operations
+        add = request.operations.operations.add
         for operation in self.operations:
-            operations.add().CopyFrom(operation)  # `extend` would serialise and parse each of them.
+            operation.fill(add())
 
     @property
     def changed(self) -> Sequence[str]:
         return self.keys
 
     def results(self, response: pb.ExchangeResponse) -> list[Any]:
-        return [_response(result) for result in response.operations.results[:]]
+        results: list[Any] = response.operations.results[:]
+        return [self.operations[row].result(result) for row, result in enumerate(results)]
 
     def _subset(self, rows: Sequence[int], receiver: ResultReceiver) -> Batch:
         keys, operations = [self.keys[row] for row in rows], [self.operations[row] for row in rows]
@@ -661,46 +656,38 @@ class UpkeepBatch(NonIdempotentBatch):
     __slots__ = ()
 
 
-def _response(result: pb.KeyResult) -> Any:
-    """Returns the response in the result; None if an error is listed instead."""
-    kind = result.WhichOneof("result")
-    if kind is None:
-        return None
-    response: Any = getattr(result, kind)
-    return getattr(response, response.WhichOneof("result")) if kind == "collection" else response
+class Operation(FlatRequest):
+    """An operation on one key, as its flat request. operations.py has the kinds.
 
+    `batch_type` says whether it writes, and may be retried. In a batch of that type, `fill` and `result` must
+    mean the same as the flat messages; reads, plain writes and deletions travel as columns instead.
+    """
 
-class UnaryOperation:
-    """An operation as a unary call. All attempts of a write have the same request id."""
+    def __init__(
+        self, name: str, batch_type: type[OperationBatch], kind: int, key: str, value: bytes = b""
+    ) -> None:
+        super().__init__(kind, key, value)
+        self.name = name
+        """The name of its span."""
+        self.batch_type = batch_type
+        self.size = len(value)
+        self.nearest = False
+        """Whether a replica may serve it."""
 
-    def __init__(self, operation: pb.KeyOperation) -> None:
-        kind = str(operation.WhichOneof("operation"))
-        self._request: Any = getattr(operation, kind)
-        self._is_collection = kind == "collection"
-        if self._is_collection:
-            kind = str(self._request.WhichOneof("operation"))
-            self._request = getattr(self._request, kind)
-        self._rpc = kind.title().replace("_", "") if self._is_collection else _RPCS[kind]
-        self._first_sent_at = monotonic()
-        self.request_id = 0
-        """Chosen when a write is first sent."""
-        self.is_retry = False
-        self.node = ""
-        """Address of the node that got the last attempt."""
-        self.timeout = 0.0
-        """Seconds for which the longest attempt could be executed."""
+    @property
+    def is_write(self) -> bool:
+        return self.batch_type is not LookupBatch
 
-    def send(self, node: NodeStubs, timeout: float) -> Awaitable[Any]:
-        self.node, self.timeout = node.address, max(self.timeout, timeout)
-        attempt = getattr(getattr(self._request, "terms", self._request), "attempt", None)
-        if attempt is not None and attempt.request_id:
-            self.is_retry = True
-            # The node starts the timeout when the call arrives, so allow for the way there.
-            attempt.retry_window_ms = _window_ms(
-                monotonic() - self._first_sent_at + timeout + min(timeout, 1.0)
-            )
-        elif attempt is not None:
-            attempt.request_id = self.request_id = _new_request_id()
-        rpc = getattr(node.collections if self._is_collection else node.cache, self._rpc)
-        response: Awaitable[Any] = rpc(self._request, timeout=timeout)
-        return response
+    def flat_result(self, response: FlatResponse) -> Any:
+        raise NotImplementedError
+
+    def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
+        """Returns the batch that has only this operation."""
+        del release_lease
+        return self.batch_type([self.key], [self], SingleKeyCallers([future]), deadlines)
+
+    def fill(self, message: pb.KeyOperation) -> None:
+        raise NotImplementedError
+
+    def result(self, message: pb.KeyResult) -> Any:
+        raise NotImplementedError

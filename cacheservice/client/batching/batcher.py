@@ -27,6 +27,7 @@ from cacheservice.client.batching.batch import (
     LeasedSharedRows,
     LookupBatch,
     NonIdempotentBatch,
+    Operation,
     OperationBatch,
     ReadBatch,
     ReleaseLease,
@@ -36,7 +37,7 @@ from cacheservice.client.batching.callers import Future, SharedRows, SingleKeyCa
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import flat
 
 Item = TypeVar("Item")
 
@@ -135,7 +136,7 @@ class OpenWrites(OpenBatch):
 
 
 class OpenOperations(OpenBatch):
-    """An open batch of KeyOperation messages."""
+    """An open batch of operations without columns."""
 
     __slots__ = ("_kind", "futures", "keys", "operations")
 
@@ -143,7 +144,7 @@ class OpenOperations(OpenBatch):
         super().__init__()
         self._kind = kind
         self.keys: list[str] = []
-        self.operations: list[pb.KeyOperation] = []
+        self.operations: list[Operation] = []
         self.futures: list[Future[Any]] = []
 
     def __len__(self) -> int:
@@ -319,11 +320,14 @@ class Batcher:
             self.seal()
         return future
 
-    def execute(
-        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int
-    ) -> Future[Any]:
-        """Adds an operation of any kind, whose value has `size` bytes."""
-        batch = self._operations[kind]
+    def execute(self, operation: Operation) -> Future[Any]:
+        """Queues any operation but a plain read."""
+        key = operation.key
+        if operation.kind == flat.SET:
+            return self.write(key, operation.value, operation.ttl_ms, operation.first)
+        if operation.kind == flat.DELETE:
+            return self.remove(key)
+        batch = self._operations[operation.batch_type]
         if self._changed.get(key, 0) > batch.position:
             self.seal()
         if not batch.keys:
@@ -334,7 +338,7 @@ class Batcher:
         batch.futures.append(future)
         if batch.position >= _READ_KINDS:
             self._changed[key] = batch.position
-        self._value_bytes += size
+        self._value_bytes += operation.size
         if len(batch.keys) == MAX_COMBINED or self._value_bytes >= MAX_COMBINED_BYTES:
             self.seal()
         return future

@@ -2,6 +2,9 @@
 
 A Driver supplies the connection, the clock and the futures. It flushes a stream once the callers that are
 ready have queued their operations. So batches grow with the load, and no operation waits for a timer.
+
+An operation that meets no other is sent at once, as a flat message. Timeouts, retries and failover know it
+only as a batch of one row.
 """
 
 from __future__ import annotations
@@ -20,17 +23,20 @@ from cacheservice.client.batching.batch import (
     HotReadBatch,
     LeasedRead,
     LeasedReadBatch,
-    OperationBatch,
+    Operation,
     ReadBatch,
+    new_request_id,
 )
 from cacheservice.client.batching.batcher import MIN_BATCH_KEYS, Batcher
 from cacheservice.client.batching.callers import Future
 from cacheservice.client.batching.hedging import Hedging
+from cacheservice.client.batching.operations import Get, GetOrLease
 from cacheservice.client.cluster.dictionaries import ReceivedDictionaries
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InternalError, Unavailable
-from cacheservice.limits import SLOW_SECONDS
+from cacheservice.limits import MAX_ATTEMPT_SECONDS, SLOW_SECONDS
 from cacheservice.rpc.deadlines import ClockEstimate
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatResponse, read_response
 
 SINGLE_NODE_WINDOW: Final = 2
 """Maximum number of combined batches in flight if there is only one node. More would only be smaller."""
@@ -117,7 +123,9 @@ class Dispatcher(ABC):
         """Returns the rows of a batch that may be sent now, if any; drops, fails or postpones the others."""
 
     @abstractmethod
-    def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None: ...
+    def on_response(
+        self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse | FlatResponse
+    ) -> None: ...
 
     @abstractmethod
     def fail_over(
@@ -167,11 +175,15 @@ class NodeStream:
         self._hedging = hedging
         self._dispatcher = dispatcher
         self._driver = driver
+        self._has_plain_leases = leased is LeasedReadBatch
+        self._nearest = nearest
+        self._release_lease = dispatcher.release_lease
+        self._new_future = driver.future_factory(is_traced=False)
         self._pending = Batcher(
-            driver.future_factory(is_traced=False),
+            self._new_future,
             dispatcher.deadlines,
             leased,
-            dispatcher.release_lease,
+            self._release_lease,
             nearest=nearest,
         )
         self._is_traced = False
@@ -182,6 +194,10 @@ class NodeStream:
         """Number of batches in flight, by `Batch.slot`."""
         self._keys = {False: 0, True: 0}
         self._last_id = 0
+        self._unused_request_id = 0
+        """Each connection counts from a random id, so that the copies of a process do not share any."""
+        self._was_alone = False
+        """Whether the last message had one operation, while no other was in flight or waiting."""
         self._has_received = False
         """Whether the node has responded since the stream was opened."""
         self._has_just_received = False
@@ -203,7 +219,8 @@ class NodeStream:
     def trace(self) -> None:
         """Sends the trace context of later operations with their batches."""
         self._is_traced = True
-        self._pending.set_future_factory(self._driver.future_factory(is_traced=True))
+        self._new_future = self._driver.future_factory(is_traced=True)
+        self._pending.set_future_factory(self._new_future)
 
     def set_single_node(self, *, is_single_node: bool) -> None:
         """Sets whether the cluster has only this stream's node, which changes how batches are sized."""
@@ -213,7 +230,49 @@ class NodeStream:
     def is_idle(self) -> bool:
         return not self._in_flight and self._pending.is_empty
 
+    def takes_flat(self) -> bool:
+        """Whether a flat message may be sent now: it would overtake no operation, and needs no trace."""
+        if not (self.is_idle and self.is_open) or self._is_ending or self._is_traced:
+            return False
+        return not self.link.is_blocked()
+
+    def flat_message(self, operation: Operation, seconds: float, now: float) -> bytes:
+        """Gives the operation its ids, and returns its message for an attempt of `seconds` from `now`."""
+        self._last_id += 1
+        operation.batch_id = self._last_id
+        if operation.is_write:
+            seconds = min(seconds, MAX_ATTEMPT_SECONDS)
+            operation.request_id = self._unused_request_id
+            operation.deadline_ms = self._clock.deadline_ms(now + seconds)
+            self._unused_request_id += 1
+        operation.timeout_ms = max(1, int(seconds * 1_000))
+        return operation.serialize()
+
+    def adopt(self, operation: Operation, future: Future[Any], deadlines: Deadlines, sent_at: float) -> Batch:
+        """Takes over an operation whose `flat_message` a caller has sent. Returns its batch."""
+        batch = operation.batch(future, deadlines, self._release_lease)
+        self._track_flat(batch, operation, sent_at)
+        return batch
+
+    def _track_flat(self, batch: Batch, operation: Operation, sent_at: float) -> None:
+        batch.lone = operation
+        batch.mark_sent(sent_at, self.address, operation.request_id)
+        self._track(batch, operation.batch_id)
+
+    def _send_alone(self, operation: Operation) -> Future[Any]:
+        future = self._new_future()
+        batch = operation.batch(future, self._dispatcher.deadlines(), self._release_lease)
+        if self._dispatcher.sendable(batch) is not None:
+            now = self._driver.time()
+            message = self.flat_message(operation, batch.failover_at - now, now)
+            self._track_flat(batch, operation, now)
+            self._has_just_received = False
+            self.link.send(message, [batch])
+        return future
+
     def read(self, key: str) -> Future[bytes | None]:
+        if self._was_alone and self.takes_flat():
+            return self._send_alone(Get(key, self._nearest))
         future = self._pending.read(key)
         if self._may_send:
             self.wake()
@@ -227,6 +286,8 @@ class NodeStream:
         return future
 
     def read_leased(self, key: str) -> Future[LeasedRead]:
+        if self._was_alone and self._has_plain_leases and self.takes_flat():
+            return self._send_alone(GetOrLease(key))
         future = self._pending.read_leased(key)
         if self._may_send:
             self.wake()
@@ -252,23 +313,11 @@ class NodeStream:
             each for each in batches if each.changed and not each.is_presumed_lost and each.cancelled_rows()
         ]
 
-    def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> Future[Any]:
-        future = self._pending.write(key, value, ttl_ms, stale_ms)
-        if self._may_send:
-            self.wake()
-        return future
-
-    def remove(self, key: str) -> Future[bool]:
-        future = self._pending.remove(key)
-        if self._may_send:
-            self.wake()
-        return future
-
-    def execute(
-        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int
-    ) -> Future[Any]:
-        """Executes an operation of any kind; returns the response of its unary call."""
-        future = self._pending.execute(kind, key, operation, size)
+    def execute(self, operation: Operation) -> Future[Any]:
+        """Executes any operation but a plain read."""
+        if self._was_alone and operation.size < MAX_FLAT_BYTES and self.takes_flat():
+            return self._send_alone(operation)
+        future = self._pending.execute(operation)
         if self._may_send:
             self.wake()
         return future
@@ -312,6 +361,7 @@ class NodeStream:
     def opened(self, clock: ClockEstimate) -> None:
         self._busy = [0, 0, 0]
         self._is_ending = False
+        self._unused_request_id = new_request_id()
         self.is_open, self._clock = True, clock
         self.is_usable, self.is_avoided = True, False
         self._dispatcher.opened(self)
@@ -393,7 +443,7 @@ class NodeStream:
         )
         wanted = [part for batch in batches if (part := self._dispatcher.sendable(batch)) is not None]
         if wanted:
-            self.link.send(self._request(wanted).SerializeToString(), wanted)
+            self._send(wanted)
         if not batches or (len(self._in_flight) == 1 and self._pending.is_empty):
             self._may_send = True
         else:
@@ -415,56 +465,73 @@ class NodeStream:
             batch.is_multi_key and batch.changed for batch in self._in_flight.values()
         )
 
-    def _request(self, batches: list[Batch]) -> pb.ExchangeRequest:
-        """Returns one message for all the batches, which are in flight from now on."""
-        request = pb.ExchangeRequest()
+    def _send(self, batches: list[Batch]) -> None:
+        """Sends one message for all the batches, which are in flight from now on."""
+        self._was_alone = len(batches) == 1 and len(batches[0].keys) == 1 and self.is_idle
+        request, now = pb.ExchangeRequest(), self._driver.time()
         for batch in batches:
             self._last_id += 1
-            batch.mark_sent(self._driver.time(), self.address)
-            self._in_flight[self._last_id] = batch
-            self._busy[batch.slot] += 1
-            self._keys[batch.is_multi_key] += len(batch.keys)
+            batch.mark_sent(now, self.address, self._unused_request_id)
+            self._unused_request_id += len(batch.keys)
+            self._track(batch, self._last_id)
         first = self._last_id - len(batches) + 1
         for number, batch in enumerate(batches):
-            left_ms = max(1, int((batch.failover_at - batch.sent_at) * 1_000 + 0.5))
-            if self._hedging and type(batch) in HEDGED and not batch.tried:
-                delay = self._hedging[batch.is_multi_key].delay()
-                self._driver.call_later(delay, partial(self._hedge, first + number))
             own = request.more.add() if number else request
-            batch.fill(own, first + number, left_ms)
+            batch.fill(own, first + number, max(1, int((batch.failover_at - now) * 1_000 + 0.5)))
             if batch.changed:
                 own.deadline_ms = self._clock.deadline_ms(batch.expires_at)
             if self._is_traced:
                 own.traceparents.extend(batch.traces())
-        return request
+        self.link.send(request.SerializeToString(), batches)
+
+    def _track(self, batch: Batch, batch_id: int) -> None:
+        self._in_flight[batch_id] = batch
+        self._busy[batch.slot] += 1
+        self._keys[batch.is_multi_key] += len(batch.keys)
+        if self._hedging and type(batch) in HEDGED and not batch.tried:
+            self._driver.call_later(self._hedging[batch.is_multi_key].delay(), partial(self._hedge, batch_id))
 
     def receive(self, message: bytes) -> None:
-        response = pb.ExchangeResponse.FromString(message)
-        batch_id: int = response.batch_id
         self.is_usable, self._has_received = not self.is_avoided, True
+        flat = read_response(message)
+        if flat is None:
+            self._receive_batch(pb.ExchangeResponse.FromString(message))
+        else:
+            self._clock.observe(flat.clock_ms)
+            if flat.batch_id in self._in_flight:
+                self._complete(flat.batch_id, flat)
+            else:
+                self._abandoned.pop(flat.batch_id, None)
+        if self._may_send and not self.is_idle:
+            self.wake(after_callers=True)
+
+    def _receive_batch(self, response: pb.ExchangeResponse) -> None:
+        batch_id: int = response.batch_id
         self._clock.observe(response.clock_ms)
         if batch_id in self._in_flight:
+            batch = self._in_flight[batch_id]
             # While this reference exists, protobuf need not wrap the field again for each access.
-            columns: Any = response.get if isinstance(self._in_flight[batch_id], ReadBatch) else None
+            columns: Any = response.get if isinstance(batch, ReadBatch) else None
             if columns is not None and columns.compressed:
                 # If this fails, the connection ends, and the batch fails over with all others.
                 self._dictionaries.decompress(columns)
-            batch = self._forget(batch_id)
-            self._has_just_received |= not batch.is_multi_key
-            if self._hedging and type(batch) in HEDGED:
-                self._hedging[batch.is_multi_key].record(self.address, self._driver.time() - batch.sent_at)
             if columns is not None and batch.is_multi_key and (values := columns.values):
                 self._pending.record_value_size(len(values[0]))
-            self._settling = batch
-            self._dispatcher.on_response(self, batch, response)
-            self._settling = None
+            self._complete(batch_id, response)
         elif (late := self._abandoned.pop(batch_id, None)) is not None:
             for lease in response.get.leases:
                 self._dispatcher.release_lease(late.keys[lease.index], lease.token)
         elif response.HasField("dictionary"):
             self._dictionaries.add(response.dictionary)
-        if self._may_send and not self.is_idle:
-            self.wake(after_callers=True)
+
+    def _complete(self, batch_id: int, response: pb.ExchangeResponse | FlatResponse) -> None:
+        batch = self._forget(batch_id)
+        self._has_just_received |= not batch.is_multi_key
+        if self._hedging and type(batch) in HEDGED:
+            self._hedging[batch.is_multi_key].record(self.address, self._driver.time() - batch.sent_at)
+        self._settling = batch
+        self._dispatcher.on_response(self, batch, response)
+        self._settling = None
 
     def _forget(self, batch_id: int) -> Batch:
         batch = self._in_flight.pop(batch_id)

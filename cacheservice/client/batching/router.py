@@ -17,6 +17,7 @@ from cacheservice.client.batching.batch import (
     LeasedMultiKeyCaller,
     LeasedRead,
     LeasedReadBatch,
+    Operation,
     OperationBatch,
     ReadBatch,
     ReleaseLease,
@@ -29,6 +30,7 @@ from cacheservice.client.batching.hedging import Hedging, Race
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.lease_waits import await_leased_read, await_leased_reads
 from cacheservice.client.batching.node_stream import Dispatcher, Driver, NodeStream
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.nodes import CUT_OFF, MAX_REFUSALS, PENALTY_SECONDS, Nodes, outcome_unknown
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.values.results import SetResult
@@ -37,6 +39,8 @@ from cacheservice.ring import Ring
 from cacheservice.rpc.channel import PROBE_SECONDS
 from cacheservice.telemetry.otel import sdk
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import flat
+from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatResponse
 from cacheservice.wire.status import from_status
 
 Item = TypeVar("Item")
@@ -57,11 +61,7 @@ class Operations(Protocol):
 
     def deadlines(self) -> Deadlines: ...
     def read(self, key: str) -> Awaitable[bytes | None]: ...
-    def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> Awaitable[SetResult]: ...
-    def remove(self, key: str) -> Awaitable[bool]: ...
-    def execute(
-        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int, nearest: bool
-    ) -> Awaitable[Any]: ...
+    def execute(self, operation: Operation) -> Awaitable[Any]: ...
     def read_many(
         self, keys: list[str], deadlines: Deadlines, nearest: bool = False, kind: type[ReadBatch] = ReadBatch
     ) -> Awaitable[dict[str, Any]]: ...
@@ -101,6 +101,8 @@ class Router(Dispatcher):
         self._nearest = nearest
         self._timeout = timeout
         self.placement: Placement | None = None
+        self.ring_epoch = 0
+        """The placement's epoch; 0 without one."""
         self._ring: Ring | None = None
         """The hash ring by which keys are routed; None while the topology is unknown."""
         self._replication_factor = 0
@@ -138,7 +140,7 @@ class Router(Dispatcher):
         if self._release_lease is not None:
             self._release_lease(key, token)
         else:
-            release = pb.KeyOperation(release=pb.ReleaseLeaseRequest(key=key, lease_token=token))
+            release = RpcOperation(OperationBatch, key, pb.ReleaseLeaseRequest(key=key, lease_token=token))
             caller = SingleKeyCallers([self._new_future()])
             self.stream(key).add(OperationBatch([key], [release], caller, self.deadlines()))
 
@@ -193,22 +195,33 @@ class Router(Dispatcher):
             return self.hot_stream(key).read_hot(key)
         return self.stream(key).read(key)
 
-    def write(self, key: str, value: bytes, ttl_ms: int, stale_ms: int) -> Future[SetResult]:
-        return self.stream(key).write(key, value, ttl_ms, stale_ms)
-
-    def remove(self, key: str) -> Future[bool]:
-        return self.stream(key).remove(key)
-
-    def execute(
-        self, kind: type[OperationBatch], key: str, operation: pb.KeyOperation, size: int, nearest: bool
-    ) -> Future[Any]:
-        """Executes an operation whose value has `size` bytes; returns the response of its unary call."""
-        stream = self.nearest_stream(key) if nearest else self.stream(key)
-        if kind is not UpkeepBatch:
-            return stream.execute(kind, key, operation, size)
+    def execute(self, operation: Operation) -> Future[Any]:
+        key = operation.key
+        if operation.kind == flat.GET_OR_LEASE:
+            return self.stream(key).read_leased(key)
+        if operation.kind <= flat.GET_NEAREST:
+            return self.read(key)
+        stream = self.nearest_stream(key) if operation.nearest else self.stream(key)
+        if operation.batch_type is not UpkeepBatch:
+            return stream.execute(operation)
         future = self._new_future()
-        stream.add(UpkeepBatch([key], [operation], SingleKeyCallers([future]), self.deadlines()))
+        stream.add(operation.batch(future, self.deadlines(), self.release_lease))
         return future
+
+    def is_quiet(self) -> bool:
+        """Whether nothing is in flight, waiting or abandoned, and no read needs a timer for hedging."""
+        if self._held or self._barriers or self._postponed or self._leaving or self.cleanups or self._hedging:
+            return False
+        return not self.abandoned and all([stream.is_idle for stream in self._streams.values()])  # noqa: C419
+
+    def lone_stream(self, operation: Operation) -> NodeStream | None:
+        """Returns the stream on which a caller may send the operation itself while the router `is_quiet`."""
+        key = operation.key
+        is_hot = operation.kind == flat.GET and len(self._hot.entries) > 0 and key in self._hot
+        if is_hot or operation.size >= MAX_FLAT_BYTES:
+            return None
+        stream = self.nearest_stream(key) if operation.nearest else self.stream(key)
+        return stream if stream.is_usable and stream.takes_flat() else None
 
     def read_many(
         self,
@@ -290,11 +303,16 @@ class Router(Dispatcher):
     def deadlines(self) -> Deadlines:
         return self._deadlines(self.driver.time() + self._timeout, NONE_TRIED)
 
+    def deadlines_since(self, began: float) -> Deadlines:
+        """Returns the deadlines of an operation that was requested earlier."""
+        self._schedule_check()
+        return deadlines_for(began, began + self._timeout, len(self._nodes.addresses))
+
     def place(self, placement: Placement) -> None:
         """Routes later operations by a new ring and its members' addresses."""
         if self._is_closed:
             return
-        self.placement = placement
+        self.placement, self.ring_epoch = placement, placement.epoch
         self._ring, self._replication_factor = placement.ring, placement.copies
         self._by_owners.clear()
         wanted = set(self._nodes.addresses).difference(placement.dead)
@@ -339,7 +357,8 @@ class Router(Dispatcher):
             self._held.append(batch)
             self._withdraw_pops([batch])
             return None
-        if dropped := set(batch.cancelled_rows()):
+        if cancelled := batch.cancelled_rows():
+            dropped = set(cancelled)
             rows = [row for row in range(len(batch.keys)) if row not in dropped]
             return batch.select(rows) if rows else None
         return batch
@@ -359,9 +378,12 @@ class Router(Dispatcher):
         return [batch for stream in streams for batch in stream.cancelled_writes()]
 
     def _must_wait(self) -> bool:
-        return bool(
-            self.cleanups or self.cancelled_writes() or (self.abandoned and self.abandoned.may_execute())
-        )
+        if self.cleanups or (self.abandoned and self.abandoned.may_execute()):
+            return True
+        for stream in self._streams.values():
+            if not stream.is_idle:
+                return bool(self.cancelled_writes())
+        return bool(self._leaving and self.cancelled_writes())
 
     def _begin_waiting(self) -> None:
         if not (self._held or self._barriers):
@@ -378,7 +400,7 @@ class Router(Dispatcher):
             by_stream.setdefault(stream, []).append(write)
         for stream, writes in by_stream.items():
             results = [self._new_future() for _ in writes]
-            operations = [write.revoke(results[row]) for row, write in enumerate(writes)]
+            operations: list[Operation] = [write.revoke(results[row]) for row, write in enumerate(writes)]
             keys = [write.key for write in writes]
             stream.add(RevocationBatch(keys, operations, SingleKeyCallers(results), self.deadlines()))
 
@@ -486,17 +508,23 @@ class Router(Dispatcher):
             for stream, rows in self._by_stream(batch.keys).items():
                 stream.add(batch.select(rows), is_first)
 
-    def on_response(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
+    def on_response(
+        self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse | FlatResponse
+    ) -> None:
         if batch.is_presumed_lost and not batch.maybe_executed:
             self.abandoned.remove_batch(batch)
-        self._complete(stream, batch, response)
+        placement, ring_epoch = self.placement, response.ring_epoch
+        if placement is not None and ring_epoch != placement.epoch and stream not in self._leaving:
+            self.driver.on_ring_mismatch(stream.address, ring_epoch)
+        if isinstance(response, FlatResponse):
+            assert batch.lone is not None
+            batch.receiver.done(batch.keys, [batch.lone.flat_result(response)])
+        else:
+            self._complete(stream, batch, response)
         if self._held or self._barriers:
             self._resume_writes()
 
     def _complete(self, stream: NodeStream, batch: Batch, response: pb.ExchangeResponse) -> None:
-        placement = self.placement
-        if placement is not None and response.ring_epoch != placement.epoch and stream not in self._leaving:
-            self.driver.on_ring_mismatch(stream.address, response.ring_epoch)
         if response.HasField("refused"):
             error = from_status(response.refused)
             if isinstance(error, Unauthenticated) and not batch.rounds:
@@ -512,7 +540,7 @@ class Router(Dispatcher):
                 batch.fail(error)
             return
         if isinstance(batch, ReadBatch):
-            if response.get.hot_ms and placement is not None:
+            if response.get.hot_ms and self.placement is not None:
                 self._record_hot_keys(batch, response)
             if isinstance(batch, LeasedReadBatch) and response.errors:
                 self._release_failed_leases(batch, response)

@@ -8,6 +8,8 @@ from typing import Any, Final, Generic, Protocol, TypedDict, cast
 
 from typing_extensions import TypeVar
 
+from cacheservice.client.batching.batch import LookupBatch, NonIdempotentBatch, Operation
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.loading.load import CachingOptions, enclosing_loads
 from cacheservice.client.loading.single_flight import NESTED_WAIT_SECONDS
 from cacheservice.client.values.arguments import (
@@ -27,15 +29,10 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
+from cacheservice.wire.flat import RPC_BY_REQUEST
 
 EXISTS: Final = b""
 """The result of a load if another caller has written the collection, which must then be read."""
-
-_KINDS: Final[dict[type, str]] = {
-    getattr(pb, f"{kind.name.title().replace('_', '')}Request"): kind.name
-    for kind in pb.CollectionOperation.DESCRIPTOR.fields
-}
-"""Operation names, by request class."""
 
 
 @dataclass(slots=True)
@@ -53,14 +50,13 @@ class Pop:
 
 
 class CollectionCalls(Protocol[Value]):
-    """The part of Client that collections use. SyncClient implements it with coroutines that block."""
+    """The part of a client that collections use."""
 
     _values: Values[Value]
     _cached_prefixes: tuple[str, ...]
     """The key prefixes that the near cache covers."""
 
-    async def _operate(self, key: str, request: Any, *, is_write: bool) -> Any:
-        """Sends a request of CollectionService. Returns the response."""
+    def _perform(self, operation: Operation) -> Awaitable[Any]: ...
 
     async def _pop(self, pop: Pop) -> Any:
         """Sends the request of a list pop, so that it can be undone. Returns the response."""
@@ -68,7 +64,7 @@ class CollectionCalls(Protocol[Value]):
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         """Pushes popped elements back onto their list; in the background, unless `wait` is true."""
 
-    async def _find_collection(self, key: str, request: Any) -> Any:
+    async def _find_collection(self, read: Operation) -> Any:
         """Reads a collection before a possible load. Returns None if the cache is unreachable."""
 
     async def _load_collection(
@@ -90,13 +86,13 @@ class CollectionCalls(Protocol[Value]):
 
 def name_of(request: Any) -> str:
     """Returns the name of the operation, such as sorted_set_add."""
-    return _KINDS[type(request)]
+    return RPC_BY_REQUEST[type(request)].field
 
 
 def operation_of(request: Any) -> cache_pb2.KeyOperation:
-    """Wraps a request of CollectionService in a KeyOperation, so that it can be batched."""
+    """Wraps a request of CollectionService in a KeyOperation, which keeps its type when serialised."""
     operation = cache_pb2.KeyOperation()
-    getattr(operation.collection, _KINDS[type(request)]).CopyFrom(request)
+    getattr(operation.collection, name_of(request)).CopyFrom(request)
     return operation
 
 
@@ -264,12 +260,12 @@ class Collection(Generic[Value]):
         self.key = checked_key(key)
 
     def _read(self, request: Any) -> Awaitable[Any]:
-        return self._client._operate(self.key, request, is_write=False)
+        return self._client._perform(RpcOperation(LookupBatch, self.key, request))
 
     def _write(self, request: Any, options: WriteOptions) -> Awaitable[Any]:
         if options:
             apply_write_options(request.terms, **options)
-        return self._client._operate(self.key, request, is_write=True)
+        return self._client._perform(RpcOperation(NonIdempotentBatch, self.key, request))
 
     async def _read_or_load(
         self,
@@ -282,7 +278,7 @@ class Collection(Generic[Value]):
 
         `write` builds that request from the loader's result and a description of it for error messages.
         """
-        found = await self._client._find_collection(self.key, request)
+        found = await self._client._find_collection(RpcOperation(LookupBatch, self.key, request))
         if found is not None and found.size:
             return found
 

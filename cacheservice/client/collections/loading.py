@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Sequence
 
 from cacheservice.client.batching.batch import LeasedRead, OperationBatch
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.collections.collection import EXISTS, request_in
 from cacheservice.client.loading.backend import (
     CallPrimary,
@@ -41,12 +42,13 @@ class CollectionBackend(ValueBackend):
     async def _store_one(self, fill: Fill, extra_seconds: float) -> FillOutcome:
         if fill.data is None:
             return await super()._store_one(fill, extra_seconds)  # An empty collection is cached as absent.
-        operation = pb.KeyOperation.FromString(fill.data)
-        terms = request_in(operation).terms
+        request = request_in(pb.KeyOperation.FromString(fill.data))
+        terms = request.terms
         terms.ttl_seconds = fill.options.ttl_ms / 1_000
         terms.tags.extend(fill.options.tags)
         terms.lease_token = fill.token
-        response = await self._execute(OperationBatch, fill.key, operation, len(fill.data), extra_seconds)
+        operation = RpcOperation(OperationBatch, fill.key, request, len(fill.data))
+        response = await self._execute(operation, extra_seconds)
         is_void = response.state.outcome == collections_pb2.COLLECTION_OUTCOME_LEASE_VOID
         return FillOutcome.OUTDATED if is_void else FillOutcome.STORED
 

@@ -7,6 +7,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from cacheservice.client.batching.batch import LeasedRead, OperationBatch
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.errors import CacheServiceError
@@ -22,11 +23,8 @@ CallPrimary = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float
 
 Takes the rpc, the key and extra timeout in seconds.
 """
-Execute = Callable[[type[OperationBatch], str, pb.KeyOperation, int, float], Awaitable[Any]]
-"""Executes an operation.
-
-Takes batch type, key, operation, value size in bytes and extra timeout in seconds.
-"""
+Execute = Callable[[RpcOperation, float], Awaitable[Any]]
+"""Executes an operation. Takes the operation and extra timeout in seconds."""
 
 
 class Fill(NamedTuple):
@@ -91,9 +89,7 @@ class ValueBackend:
     async def release(self, key: str, token: bytes, error: str, extra_seconds: float) -> LeasedRead | None:
         """Releases a lease, reporting the loader's `error`. Returns a stale entry if one may be served."""
         request = pb.ReleaseLeaseRequest(key=key, lease_token=token, error=error)
-        response = await self._execute(
-            OperationBatch, key, pb.KeyOperation(release=request), 0, extra_seconds
-        )
+        response = await self._execute(RpcOperation(OperationBatch, key, request), extra_seconds)
         return LeasedRead.of(response.fallback) if response.HasField("fallback") else None
 
     async def renew(self, leases: Sequence[tuple[str, bytes]]) -> None:
@@ -106,10 +102,8 @@ class ValueBackend:
         )
 
     async def _store_one(self, fill: Fill, extra_seconds: float) -> FillOutcome:
-        operation = pb.KeyOperation(set=_set_request(fill))
-        return _outcome(
-            await self._execute(OperationBatch, fill.key, operation, len(fill.data or b""), extra_seconds)
-        )
+        operation = RpcOperation(OperationBatch, fill.key, _set_request(fill), len(fill.data or b""))
+        return _outcome(await self._execute(operation, extra_seconds))
 
 
 def _outcome(response: pb.SetResponse) -> FillOutcome:

@@ -51,18 +51,22 @@ class CacheBreaker:
         began = time.monotonic()
         try:
             found = await read(argument)
-        except NO_CACHE as error:
+        except BaseException as error:
+            return self.partial_result(began, error)
+        self.succeeded()
+        return found
+
+    def partial_result(self, began: float, error: BaseException) -> Any:
+        """Records the error of a read. In an outage, returns what it has found; otherwise raises it."""
+        if isinstance(error, NO_CACHE):
             self.failed(began, error)
             _log.debug("loading without the cache: %s", error)
             return error.found or None
-        except CacheServiceError:
+        if isinstance(error, CacheServiceError):
             self.succeeded()
-            raise
-        except BaseException:  # CancelledError, gevent.Timeout, or the exception of a signal handler.
+        else:  # CancelledError, gevent.Timeout, or the exception of a signal handler.
             self.cancelled(began)
-            raise
-        self.succeeded()
-        return found
+        raise error
 
     def may_call(self) -> bool:
         """Whether the caller may ask the nodes. While the circuit is open, only one per OPEN_SECONDS may."""

@@ -25,14 +25,8 @@ from cacheservice.client.loading.load import (
 )
 from cacheservice.client.loading.single_flight import SingleFlight
 from cacheservice.client.loading.write_behind import UnsavedValues, WriteBehind, merged
-from cacheservice.client.values.arguments import (
-    Duration,
-    WrongFunction,
-    call_async,
-    check_iterable,
-    checked_milliseconds,
-    checked_texts,
-)
+from cacheservice.client.values.arguments import Duration, check_iterable, checked_milliseconds, checked_texts
+from cacheservice.client.values.functions import WrongFunction, call_async
 from cacheservice.client.values.values import Values
 from cacheservice.errors import (
     CacheServiceError,

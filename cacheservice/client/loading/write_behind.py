@@ -12,13 +12,8 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from weakref import ref
 
 from cacheservice.client.loading.load import is_cancelled
-from cacheservice.client.values.arguments import (
-    Duration,
-    WrongFunction,
-    call_async,
-    checked_int64,
-    checked_wait,
-)
+from cacheservice.client.values.arguments import Duration, checked_int64, checked_wait
+from cacheservice.client.values.functions import WrongFunction, call_async
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.results import SetResult
 from cacheservice.client.values.values import Values

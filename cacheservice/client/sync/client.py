@@ -10,20 +10,18 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 from weakref import finalize, ref
 
+from cacheservice.client.batching.batch import LeasedRead, Operation
+from cacheservice.client.batching.operations import MAX_ON_STREAM, Get
 from cacheservice.client.client import Client, Routing, with_members
 from cacheservice.client.collections.collection import Member
-from cacheservice.client.collections.hash import Hash
-from cacheservice.client.collections.list import ValueList
-from cacheservice.client.collections.set import UnsortedSet
-from cacheservice.client.collections.sorted_set import SortedSet
-from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, ReadPreference, parts
+from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, Default, ReadPreference, parts
 from cacheservice.client.export import ALL_KEYS, Partition, SyncExport, export_request
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import ENCLOSING, CachingOptions, enclosing_loads
-from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, load_options
+from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, decode_hits, load_options
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
 from cacheservice.client.locks import DEFAULT_TTL_SECONDS
@@ -32,10 +30,9 @@ from cacheservice.client.scan import SyncScan
 from cacheservice.client.sync import forking
 from cacheservice.client.sync import read_through as sync_read_through
 from cacheservice.client.sync.background import AwaitedCall, Background, Interrupted, ThreadCall
-from cacheservice.client.sync.collections import BlockingCalls
-from cacheservice.client.sync.commands import BlockingCommands
+from cacheservice.client.sync.collections import BlockingCollections
+from cacheservice.client.sync.commands import BlockingCommands, leased_reads, release_leases
 from cacheservice.client.sync.generated import (
-    SyncCommands,
     SyncHash,
     SyncSortedSet,
     SyncUnsortedSet,
@@ -43,16 +40,12 @@ from cacheservice.client.sync.generated import (
 )
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.nodes import run_to_completion
+from cacheservice.client.sync.session import Call
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
-from cacheservice.client.values.arguments import (
-    Duration,
-    WrongFunction,
-    call_sync,
-    checked_texts,
-    checked_wait,
-)
+from cacheservice.client.values.arguments import Duration, checked_texts, checked_wait
 from cacheservice.client.values.codecs import Codec, Value
+from cacheservice.client.values.functions import WrongFunction, call_sync
 from cacheservice.client.values.keys import checked_key, checked_keys
 from cacheservice.client.values.results import Warmed
 from cacheservice.client.values.typed import codec_for_type
@@ -70,7 +63,7 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
-class SyncClient(SyncCommands[Value]):
+class SyncClient(BlockingCollections[Value]):
     """Blocking client of a cache cluster. It has the options and methods of Client, without await.
 
         with SyncClient("localhost:7700") as cache:
@@ -130,6 +123,9 @@ class SyncClient(SyncCommands[Value]):
         """Ends the background thread if no caller refers to this client any more."""
         self._telemetry = self._commands._telemetry
         self._has_near_cache = near_cache is not None
+        self._nearest = self._commands._nearest
+        self._sessions = self._commands._sessions
+        self._failed_invalidations = self._commands._failed_invalidations
 
     def __reduce__(self) -> tuple[Callable[[], SyncClient[Value]], tuple[()]]:
         """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
@@ -160,7 +156,7 @@ class SyncClient(SyncCommands[Value]):
             if background is not None:
                 forking.close(background)
         self._commands.close()
-        self._commands._failed_invalidations.clear()
+        self._failed_invalidations.clear()
 
     def typed(self, type: TypeForm[T]) -> SyncClient[T]:  # noqa: A002
         """Returns a view of this client whose values have the given type; see `Client.typed`."""
@@ -182,6 +178,23 @@ class SyncClient(SyncCommands[Value]):
         """Wraps `work` so that it receives the background thread's Client with this view's codec."""
         values = self._values
         return lambda cache: work(cache._view(values))
+
+    @overload
+    def get(self, key: str, *, read_preference: ReadPreference | None = None) -> Value | None: ...
+    @overload
+    def get(
+        self, key: str, default: Default, *, read_preference: ReadPreference | None = None
+    ) -> Value | Default: ...
+    def get(
+        self, key: str, default: Default | None = None, *, read_preference: ReadPreference | None = None
+    ) -> Value | Default | None:
+        """Returns the value, fresh or stale, or `default` if there is none."""
+        if read_preference is not None or self._telemetry.is_enabled or self._needs_background():
+            return self._command(lambda cache: cache.get(key, default, read_preference=read_preference))
+        data: Any = self._sessions.execute(Get(key, self._nearest))
+        if data is None:
+            return default
+        return data if self._values.is_plain else self._values.read(key, data, default)
 
     def get_or_load(
         self,
@@ -227,7 +240,7 @@ class SyncClient(SyncCommands[Value]):
             wanted, seconds = checked_keys(keys), checked_wait(wait)
             span.set_key_count(len(wanted))
             for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
-                found |= sync_read_through.get(self._step, partial(self._plan, part), load, options, seconds)
+                found |= self._read_through(part, load, options, seconds)
             return {key: value for key, value in found.items() if value is not None}
 
     def warm(
@@ -289,7 +302,8 @@ class SyncClient(SyncCommands[Value]):
 
             def read(key: str, tags: tuple[str, ...], call: Callable[[], Any]) -> Any:
                 load = partial(call_sync, call)
-                return view()._load_one(checked_key(key), load, replace(options, tags=tags), seconds)
+                tagged = replace(options, tags=tags) if tags else options
+                return view()._load_one(checked_key(key), load, tagged, seconds)
 
             return cached(function, key, tags, ignore, read, self.delete)
 
@@ -368,19 +382,19 @@ class SyncClient(SyncCommands[Value]):
 
     def sorted_set(self, key: str, member: type[Member] = str) -> SyncSortedSet[Member, Value]:  # type: ignore[assignment]
         """Returns a handle for the sorted set at `key`, whose members have the type `member`."""
-        return SyncSortedSet(SortedSet(BlockingCalls(self), key, member))
+        return SyncSortedSet(self, key, member)
 
     def hash(self, key: str) -> SyncHash[Value]:
         """Returns a handle for the hash (a map of named fields) at `key`, without calling a node."""
-        return SyncHash(Hash(BlockingCalls(self), key))
+        return SyncHash(self, key)
 
     def list(self, key: str) -> SyncValueList[Value]:
         """Returns a handle for the list at `key`, without calling a node."""
-        return SyncValueList(ValueList(BlockingCalls(self), key))
+        return SyncValueList(self, key)
 
     def unsorted_set(self, key: str, member: type[Member] = str) -> SyncUnsortedSet[Member, Value]:  # type: ignore[assignment]
         """Returns a handle for the set at `key`, whose members have the type `member`."""
-        return SyncUnsortedSet(UnsortedSet(BlockingCalls(self), key, member))
+        return SyncUnsortedSet(self, key, member)
 
     def table(self, prefix: str, **options: Unpack[TableOptions]) -> Table:
         """Returns the entries under `prefix` as a table, without calling a node; see `Client.table`."""
@@ -449,18 +463,63 @@ class SyncClient(SyncCommands[Value]):
         self, key: str, call: Callable[[], Any], options: CachingOptions, wait: float | None
     ) -> Any:
         with self._telemetry.load_span("get_or_load"):
-            load = partial(self._load_saved, lambda _: {key: self._call_loader(call)})
-            return sync_read_through.get(self._step, partial(self._plan, [key]), load, options, wait)[key]
 
-    def _plan(self, keys: builtins.list[str], owned: sync_read_through.OwnedLoads) -> LoadPlan:
-        """Reads the keys. The background thread keeps track of loads, and also detects recursive ones."""
-        if self._needs_background() or (
-            ENCLOSING.get() and any(load.key in keys for load in enclosing_loads())
-        ):
-            return self._step(lambda steps: owned.begin(steps, keys))
-        return self._commands.plan(
-            keys, lambda rest, reads: self._step(lambda steps: owned.begin(steps, rest, reads))
-        )
+            def load(keys: builtins.list[str]) -> Mapping[str, Any]:
+                return self._load_saved(lambda _: {key: self._call_loader(call)}, keys)
+
+            return self._read_through([key], load, options, wait)[key]
+
+    def _read_through(
+        self,
+        keys: builtins.list[str],
+        loader: Callable[[builtins.list[str]], Mapping[str, Any]],
+        options: CachingOptions,
+        wait: float | None,
+    ) -> dict[str, Any]:
+        """Reads distinct keys, and loads those that need it. Hits need no background thread."""
+        is_recursive = ENCLOSING.get() and any(load.key in keys for load in enclosing_loads())
+        if is_recursive or self._needs_background():
+            return sync_read_through.get(self._step, partial(self._plan, keys, None), loader, options, wait)
+        call = leased_reads(keys)
+        try:
+            reads = self._commands.read_leased(call)
+            hits = decode_hits(reads, self._values)
+            if self._telemetry.is_enabled:
+                absent = sum(reads[key].value is None for key in hits)
+                self._telemetry.count_read_through({"hit": len(hits) - absent, "absent": absent})
+            if len(hits) == len(keys):
+                return hits
+            return hits | self._load_rest(
+                call, [key for key in keys if key not in hits], reads, loader, options, wait
+            )
+        except BaseException:
+            release_leases(call)
+            raise
+
+    def _load_rest(
+        self,
+        call: Call,
+        keys: builtins.list[str],
+        reads: dict[str, LeasedRead],
+        loader: Callable[[builtins.list[str]], Mapping[str, Any]],
+        options: CachingOptions,
+        wait: float | None,
+    ) -> dict[str, Any]:
+        def begin(owned: sync_read_through.OwnedLoads) -> LoadPlan:
+            plan = self._plan(keys, {key: reads[key] for key in keys if key in reads}, owned)
+            call.session = None  # The loads now answer for the leases.
+            return plan
+
+        return sync_read_through.get(self._step, begin, loader, options, wait)
+
+    def _plan(
+        self,
+        keys: builtins.list[str],
+        reads: dict[str, LeasedRead] | None,
+        owned: sync_read_through.OwnedLoads,
+    ) -> LoadPlan:
+        """The background thread keeps track of loads, and detects recursive ones."""
+        return self._step(lambda steps: owned.begin(steps, keys, reads))
 
     def _call_loader(self, loader: Callable[..., Any], *arguments: Any) -> Any:
         with self._telemetry.time_loader() as timer:
@@ -480,9 +539,14 @@ class SyncClient(SyncCommands[Value]):
 
     def _needs_background(self) -> bool:
         """Whether commands need the near cache, or must wait for a failed invalidation or abandoned write."""
-        if self._has_near_cache or self._commands._failed_invalidations:
+        if self._has_near_cache or self._failed_invalidations:
             return True
         return self._background is not None and self._background.has_abandoned
+
+    def _perform(self, operation: Operation) -> Any:
+        if operation.size > MAX_ON_STREAM or self._telemetry.is_enabled or self._needs_background():
+            return self._command(lambda cache: cache._perform_observed(operation))
+        return self._sessions.execute(operation)
 
     def _command(
         self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
@@ -496,7 +560,7 @@ class SyncClient(SyncCommands[Value]):
         try:
             return self._command(work)
         finally:
-            if self._commands._failed_invalidations:
+            if self._failed_invalidations:
                 self._begin(ThreadCall(lambda _: asyncio.sleep(0)))  # Any call starts the repeats.
 
     def _run(self, start: Callable[[Client[Value]], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
@@ -525,7 +589,7 @@ class SyncClient(SyncCommands[Value]):
         with forking.gate:
             background = self._background
             if background is None or background.is_stopped:
-                failed = self._commands._failed_invalidations
+                failed = self._failed_invalidations
                 # The coordinator that has failed may be the only target.
                 client = with_members(self._new_client, self._commands.nodes.members if failed else None)
                 client.loads.circuit = client.collection_loads.circuit = self._commands.circuit

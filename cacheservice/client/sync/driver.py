@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
+from math import inf
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -26,6 +27,7 @@ from cacheservice.rpc.channel import (
     real_time,
 )
 from cacheservice.rpc.deadlines import ClockEstimate
+from cacheservice.wire.flat import FlatResponse, read_response
 
 
 class Result:
@@ -90,6 +92,8 @@ class BlockingDriver(Driver):
         self.poller = Poller()
         self.links: set[BlockingLink] = set()
         self.to_flush: list[BlockingLink] = []
+        self.to_write: list[tuple[BlockingLink, bytes, list[Batch]]] = []
+        """Messages for the next `flush`. A call must know its future before its write counts as sent."""
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timer_count = 0
 
@@ -116,11 +120,23 @@ class BlockingDriver(Driver):
 
     def flush(self) -> None:
         """Sends the queued operations, as far as possible."""
-        while self.to_flush:
-            self.to_flush.pop(0).flush()
+        while self.to_write or self.to_flush:
+            if self.to_write:
+                link, message, batches = self.to_write.pop(0)
+                for batch in batches:
+                    if batch.request_id:
+                        self.sent.setdefault(batch.request_id, batch)
+                link.write(message)
+            else:
+                self.to_flush.pop(0).flush()
 
-    def seconds_to_timer(self, limit: float) -> float:
-        return min(limit, self._timers[0][0] - real_time()) if self._timers else limit
+    @property
+    def is_flushed(self) -> bool:
+        return not (self.to_write or self.to_flush)
+
+    def next_timer(self) -> float:
+        """Returns the time at which the next timer is due."""
+        return self._timers[0][0] if self._timers else inf
 
     def run_timers(self, now: float) -> None:
         while self._timers and self._timers[0][0] <= now:
@@ -141,6 +157,8 @@ class BlockingLink(Link):
         self._connection: PolledConnection | None = None
         self._call: PolledCall | None = None
         self._backoff = Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
+        self._broken: ConnectionError | None = None
+        """Why the connection has failed in `take_flat`."""
         self._retry_at = 0.0
         """The time before which no connection is opened."""
 
@@ -158,11 +176,54 @@ class BlockingLink(Link):
             self._connect()  # During the pause after a failure, the router's next check comes here again.
 
     def send(self, message: bytes, batches: list[Batch]) -> None:
-        for batch in batches:
-            if batch.request_id:
-                self._driver.sent.setdefault(batch.request_id, batch)
+        self._driver.to_write.append((self, message, batches))
+
+    def write(self, message: bytes) -> None:
         if self._call is not None:
             self._call.stream.send(message)
+
+    def is_only_one_ready(self, milliseconds: int) -> bool:
+        """Waits for the driver's sockets, and returns whether just this one is ready. It changes no state."""
+        connection = self._connection
+        return connection is not None and connection.is_only_one_ready(milliseconds)
+
+    def take_flat(self, batch_id: int, ring_epoch: int) -> FlatResponse | None:
+        """Reads the socket. Returns the response to a lone call if it is a plain success, and all that came.
+
+        Otherwise `catch_up` must follow. `ring_epoch` is the expected one, or 0 for any.
+        """
+        connection, call = self._connection, self._call
+        assert connection is not None
+        assert call is not None
+        try:
+            connection.advance()
+        except ConnectionError as error:
+            self._broken = error
+            return None
+        if len(call.messages) != 1 or call.is_ended or call.is_unblocked:
+            return None
+        response = read_response(call.messages[0])
+        if (
+            response is None
+            or response.batch_id != batch_id
+            or (ring_epoch and response.ring_epoch != ring_epoch)
+        ):
+            return None
+        call.messages.pop()
+        return response
+
+    def catch_up(self) -> None:
+        """Passes whatever `take_flat` has read and left to the stream."""
+        connection, call = self._connection, self._call
+        broken, self._broken = self._broken, None
+        if connection is None or call is None:
+            return
+        try:
+            if broken is not None:
+                raise broken
+            self._deliver(call)
+        except (ConnectionError, DecodeError) as error:
+            self._lose(connection, str(error))
 
     def probe(self, seconds: float) -> None:
         if self._connection is not None and self._stream.is_open:

@@ -3,6 +3,9 @@
 The first caller becomes the leader: it sends and receives for all, until its own call is done. Then it wakes
 a follower to take over (Schmidt et al., "Leader/Followers", PLoP 2000).
 
+A caller that is alone sends its operation and reads the response itself, and the router learns nothing of it.
+Only if anything but a plain success arrives first, or nothing, does the router take the operation over.
+
 An exception such as KeyboardInterrupt can end the leader at any point. Unless the leader was only waiting,
 the next one discards the router and its connections. It starts the unfinished calls again, and writes that
 were sent keep their request ids.
@@ -19,10 +22,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from cacheservice.client.batching.abandoned import AbandonedWrites
-from cacheservice.client.batching.batch import Batch
-from cacheservice.client.batching.router import CHECK_SECONDS, Router
-from cacheservice.client.sync.driver import BlockingDriver, Result
+from cacheservice.client.batching.abandoned import AbandonedWrites, UnansweredWrite
+from cacheservice.client.batching.batch import Batch, Operation
+from cacheservice.client.batching.node_stream import NodeStream
+from cacheservice.client.batching.router import CHECK_SECONDS, Router, deadlines_for
+from cacheservice.client.sync.driver import BlockingDriver, BlockingLink, Result
 from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.errors import CacheServiceError, OutcomeUnknown
 from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
@@ -30,6 +34,8 @@ from cacheservice.util.greenlets import refuse_eventlet
 
 _LEADER: Final = 0
 _MAX_CATCH_UP_POLLS: Final = 8
+_LONE_WAIT_MS: Final = 10
+"""Time after which the router takes a lone call over, so that its timers can run."""
 _STUCK_SECONDS: Final = 1.0
 """Time beyond the timeout after which followers give up a leader that makes no progress."""
 
@@ -46,10 +52,14 @@ class Call:
         self.start = start
         self.arguments = arguments
         self.is_shielded = is_shielded
+        self.operation: Operation | None = None
+        """The operation, if it is all that `start` executes."""
         self.began = real_time()
         self.traceparent = ""
         self.thread = 0
         self.session: Session | None = None
+        self.stream: NodeStream | None = None
+        """The stream on which the caller has sent the operation itself."""
         self.router: Router | None = None
         """The router on which the call was started."""
         self.future = Result()
@@ -65,6 +75,15 @@ class Call:
                 self.gate.release()
             except RuntimeError:
                 pass  # It has been woken already.
+
+
+_EXECUTE: Final[Callable[..., Any]] = Router.execute
+
+
+def call_of(operation: Operation, is_shielded: bool = False) -> Call:
+    call = Call(_EXECUTE, (operation,), is_shielded)
+    call.operation = operation
+    return call
 
 
 class Session:
@@ -92,21 +111,27 @@ class Session:
         self._is_polling = False
         self._is_closing = False
         self._polled_at = 0.0
+        self._quiet_until = 0.0
+        """Until this time the router has nothing to do, so that a lone call may bypass it."""
+        self._attempt_seconds = 0.0
+        self._lone: Call | None = None
+        """The call that may be in flight without the router's knowledge."""
         self._wakeup: list[Any] = []
         """The two ends of a socket pair, by which followers end the leader's wait."""
 
-    def run(self, call: Call) -> None:
-        """Returns when the call's future is done."""
-        call.thread = threading.get_ident()
+    def run(self, call: Call, thread: int = 0) -> None:
+        """Returns when the call's future is done. `thread` is the caller's, if it is known."""
+        call.thread = thread or threading.get_ident()
         leader = self._leader.get(_LEADER)
         if leader is not None and leader.thread == call.thread:
             self._run_nested(call, leader)
             return
         try:
-            call.session = self
+            is_new, call.session = call.session is None, self
             self._calls[call] = None
-            self._queue.append(call)
-            self._wait(call)
+            if not (is_new and call.began < self._quiet_until and self._run_alone(call)):
+                self._queue.append(call)
+                self._wait(call)
             self._leave(call)
         except BaseException:
             if not call.is_shielded:
@@ -115,8 +140,22 @@ class Session:
             self._leave(call)
             raise
 
+    def end_quiet(self) -> None:
+        """Makes the next call pass the router, for instance to show it a new topology."""
+        self._quiet_until = 0.0
+
     def copy_abandoned(self, target: AbandonedWrites) -> None:
         """Adds the writes that were given up, and may still be executed. Any thread may call this."""
+        lone = self._lone
+        if (
+            lone is not None
+            and lone.future.cancelled()
+            and lone.operation is not None
+            and lone.stream is not None
+        ):
+            key, request_id = lone.operation.key, lone.operation.request_id
+            if request_id:
+                target.add(UnansweredWrite(key, request_id, lone.stream.address, lone.began + self._timeout))
         target.update(self._router.abandoned)
         for batch in list(self._sent.values()):
             if any(future.cancelled() for future in batch.receiver.awaited()):
@@ -151,6 +190,54 @@ class Session:
             self.copy_abandoned(nested._router.abandoned)
             leader.nested = leader.nested or nested
         leader.nested.run(call)
+
+    def _run_alone(self, call: Call) -> bool:
+        """Executes the call if it is the only one, and gets a plain success. Otherwise it must be queued."""
+        operation = call.operation
+        if operation is None or len(self._calls) > 1 or self._leader.setdefault(_LEADER, call) is not call:
+            return False
+        if self._lone is not None or self._queue or self._is_closing or self.is_retired:
+            return False
+        if not (self._is_intact and call.began < self._quiet_until):
+            return False
+        self._is_intact = False
+        router = self._router
+        stream = router.lone_stream(operation)
+        if stream is None:
+            self._is_intact = True
+            return False
+        link = stream.link
+        assert isinstance(link, BlockingLink)
+        message = stream.flat_message(operation, self._attempt_seconds, call.began)
+        call.stream = stream
+        self._lone = call
+        link.write(message)
+        self._is_intact = self._is_polling = True
+        is_ready = not self._queue and link.is_only_one_ready(_LONE_WAIT_MS)
+        self._is_intact = self._is_polling = False
+        response = link.take_flat(operation.batch_id, router.ring_epoch) if is_ready else None
+        if response is not None:
+            call.future.set_result(operation.flat_result(response))
+            self._lone = None
+        else:
+            self._hand_over(call)
+            link.catch_up()
+            self._driver.flush()
+        self._end_lead()
+        return call.future.is_done
+
+    def _hand_over(self, call: Call) -> None:
+        """Gives a lone call to the router, as a batch that was sent with its request id. May be repeated."""
+        self._quiet_until = 0.0
+        operation, stream, future = call.operation, call.stream, call.future
+        if operation is not None and stream is not None and (future.cancelled() or not future.is_done):
+            awaited: Any = future
+            batch = stream.adopt(operation, awaited, self._router.deadlines_since(call.began), call.began)
+            if batch.request_id:
+                self._sent.setdefault(batch.request_id, batch)
+            future.add_done_callback(call.wake)
+            call.router = self._router
+        self._lone = None
 
     def _wait(self, call: Call) -> None:
         polled_at, stuck_seconds = 0.0, 0.0
@@ -192,6 +279,9 @@ class Session:
     def _lead(self, call: Call) -> None:
         idle_seconds = real_time() - self._polled_at
         was_intact, self._is_intact = self._is_intact, False
+        self._quiet_until = 0.0
+        if self._lone is not None:
+            self._hand_over(self._lone)
         if not was_intact or idle_seconds > KEEPALIVE_SECONDS:
             self._reset()
         elif idle_seconds > CHECK_SECONDS:
@@ -208,13 +298,23 @@ class Session:
             self._driver.flush()
             if call.future.is_done:
                 break
-            self._poll(self._driver.seconds_to_timer(CHECK_SECONDS))
+            self._poll(min(CHECK_SECONDS, self._driver.next_timer() - real_time()))
         if self._sent:
             self._forget_completed()
+        self._note_quiet()
+        self._end_lead()
+
+    def _end_lead(self) -> None:
         if self.is_retired or (self._is_closing and len(self._calls) == 1):
             self._disconnect()
         else:
             self._is_intact = True
+
+    def _note_quiet(self) -> None:
+        """Lets lone calls bypass the router until its next timer, and at most until it should poll again."""
+        if len(self._calls) == 1 and not self._sent and self._driver.is_flushed and self._router.is_quiet():
+            self._attempt_seconds = deadlines_for(0.0, self._timeout, len(self._nodes.addresses))[1]
+            self._quiet_until = min(self._polled_at + CHECK_SECONDS, self._driver.next_timer())
 
     def _start(self, call: Call) -> None:
         router = self._router

@@ -19,7 +19,8 @@ from typing import Any
 from cacheservice.client.loading.load import raisable
 from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
 from cacheservice.client.sync.forking import refuse_if_finalizing, warn_if_uwsgi_will_fork
-from cacheservice.client.values.arguments import Duration, WrongFunction, call_sync
+from cacheservice.client.values.arguments import Duration
+from cacheservice.client.values.functions import WrongFunction, call_sync
 from cacheservice.util.greenlets import is_patched
 
 

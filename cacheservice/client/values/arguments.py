@@ -1,28 +1,32 @@
-"""Checks of arguments, made before anything is sent."""
+"""Checks of arguments, made before anything is sent.
+
+Parameters are `Any`, because compiled code would reject another type with a less helpful message.
+"""
 
 from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
-from functools import partial
-from inspect import isawaitable
 from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import InvalidArgument, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 
+_MAX_WHOLE_SECONDS: Final = int(MAX_TTL_SECONDS)
 _MAX_EXACT_INT: Final = 2**53
 """A double holds every integer up to this size."""
 
 
-def checked_text(name: str, text: str) -> str:
+def checked_text(name: str, text: Any) -> str:
     """Returns the text if UTF-8 can express it. The nodes check the length."""
     if not isinstance(text, str):
         raise TypeError(f"a {name} must be str, not {type(text).__name__}")
+    if text.isascii():
+        return text
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -34,10 +38,10 @@ Duration: TypeAlias = float | timedelta | None
 """Seconds, or a timedelta. None means that the option is not given, which is the same as 0."""
 
 
-def checked_seconds(name: str, duration: Duration) -> float:
+def checked_seconds(name: str, duration: Any) -> float:
     """Returns the duration in seconds. Raises TypeError if it is of another type."""
     if duration is None:
-        return 0
+        return 0.0
     if isinstance(duration, timedelta):
         return duration.total_seconds()
     if isinstance(duration, bool) or not isinstance(duration, (int, float, Decimal)):
@@ -49,13 +53,9 @@ def checked_seconds(name: str, duration: Duration) -> float:
         return math.inf
 
 
-def checked_wait(wait: Duration) -> float | None:
+def checked_wait(wait: Any) -> float | None:
     """Validates the option `wait`, and returns it in seconds; None for no limit."""
     return None if wait is None else checked_seconds("wait", wait)
-
-
-class WrongFunction(TypeError):
-    """A loader or writer is not callable, or is async where it must block or vice versa. Never retried."""
 
 
 def check_option(name: str, given: object, kind: type) -> None:
@@ -64,44 +64,7 @@ def check_option(name: str, given: object, kind: type) -> None:
         raise TypeError(f"{name} must be {kind.__name__}(...) or None, not {type(given).__name__}")
 
 
-def _check_callable(function: object) -> None:
-    if not callable(function):
-        raise WrongFunction(
-            f"a loader or writer must be a function, not {type(function).__name__}: do not call it yourself"
-        )
-
-
-async def call_async(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Calls an async function of the application. Raises TypeError if it is not async."""
-    _check_callable(function)
-    result = function(*arguments)
-    if not isawaitable(result):
-        raise WrongFunction(
-            f"{_name(function)} must be an async function, but returned {type(result).__name__}:"
-            " run blocking code with `asyncio.to_thread`, or use a SyncClient"
-        )
-    return await result
-
-
-def call_sync(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Calls a regular function of the application. Raises TypeError if it is async."""
-    _check_callable(function)
-    result = function(*arguments)
-    if isinstance(result, Coroutine):
-        result.close()
-        raise WrongFunction(
-            f"{_name(function)} is an async function: a SyncClient needs a regular one; or use a Client"
-        )
-    return result
-
-
-def _name(function: Callable[..., Any]) -> str:
-    while isinstance(function, partial):
-        function = function.func
-    return getattr(function, "__qualname__", repr(function))
-
-
-def checked_texts(name: str, texts: Iterable[str], kind: str) -> tuple[str, ...]:
+def checked_texts(name: str, texts: Any, kind: str) -> tuple[str, ...]:
     """Checks several texts. Raises TypeError for a single str, whose characters would count as texts."""
     check_iterable(name, texts)
     return tuple([checked_text(kind, text) for text in texts])
@@ -125,7 +88,7 @@ def check_mapping(name: str, given: object, of: str) -> None:
         raise TypeError(f"{name} must be a mapping of {of}, not {type(given).__name__}")
 
 
-def checked_score(name: str, number: float) -> float:
+def checked_score(name: str, number: Any) -> float:
     """Returns a number of any type as a float. Raises InvalidArgument if that would round it."""
     if type(number) is int and -_MAX_EXACT_INT <= number <= _MAX_EXACT_INT:
         return float(number)
@@ -136,7 +99,7 @@ def checked_score(name: str, number: float) -> float:
     return nearest
 
 
-def checked_bound(name: str, number: float, inwards: float) -> float:
+def checked_bound(name: str, number: Any, inwards: float) -> float:
     """Returns the end of a range of scores as a float. One that a float cannot hold is rounded towards
     `inwards`, an infinity, so that the range contains the same scores."""
     nearest = _nearest_float(name, number)
@@ -144,9 +107,9 @@ def checked_bound(name: str, number: float, inwards: float) -> float:
     return math.nextafter(nearest, inwards) if error and (error > 0) != (inwards > 0) else nearest
 
 
-def _nearest_float(name: str, number: float) -> float:
+def _nearest_float(name: str, number: Any) -> float:
     """Converts a number to the nearest float. Raises InvalidArgument for NaN and on overflow."""
-    nearest = number
+    nearest: Any = number
     if type(number) is not float:
         if isinstance(number, bool) or not hasattr(number, "__float__"):
             raise TypeError(f"{name} must be a number, not {type(number).__name__}")
@@ -160,7 +123,7 @@ def _nearest_float(name: str, number: float) -> float:
             raise InvalidArgument.of(name, "a number that fits a float", "a larger one")
     if math.isnan(nearest):
         raise InvalidArgument.of(name, "a number", "NaN")
-    return nearest
+    return float(nearest)
 
 
 def _rounding_error(number: Any, nearest: float) -> int:
@@ -179,48 +142,50 @@ def _rounding_error(number: Any, nearest: float) -> int:
     return int(exact > number) - int(exact < number)
 
 
-def checked_milliseconds(name: str, duration: Duration) -> int:
+def checked_milliseconds(name: str, duration: Any) -> int:
     """Returns the duration in milliseconds, rounded, but at least 1 unless it is 0.
 
     A time to live of timedelta(0) is refused: it says that no time is left, while 0 may mean no expiry.
     """
-    if type(duration) is int:
-        seconds: float = duration
-    else:
-        seconds = checked_seconds(name, duration)
-        if not duration and name in ("ttl", "field_ttl") and isinstance(duration, timedelta):
-            raise InvalidArgument.of(name, "a timedelta above 0, or None for the default", "an empty one")
+    if type(duration) is int and 0 <= duration <= _MAX_WHOLE_SECONDS:
+        return duration * 1_000
+    seconds = checked_seconds(name, duration)
+    if not duration and name in ("ttl", "field_ttl") and isinstance(duration, timedelta):
+        raise InvalidArgument.of(name, "a timedelta above 0, or None for the default", "an empty one")
     if not duration:
         return 0
     if not 0 < seconds <= MAX_TTL_SECONDS:
-        got = f"{checked_seconds(name, duration):.15g}"
-        raise InvalidArgument.of(name, f"a number from 0 to {MAX_TTL_SECONDS:.0f}", got)
+        raise InvalidArgument.of(name, f"a number from 0 to {MAX_TTL_SECONDS:.0f}", f"{seconds:.15g}")
     return max(1, round(seconds * 1_000))
 
 
-def is_nearest(read_preference: str) -> bool:
+def is_nearest(read_preference: Any) -> bool:
     """Whether the owner in the client's zone may serve reads, instead of the primary."""
     if read_preference not in ("owner", "nearest"):
         raise ValueError(f"read_preference must be 'owner' or 'nearest', not {read_preference!r}")
-    return read_preference == "nearest"
+    return bool(read_preference == "nearest")
 
 
-def _integer(bits: int, lowest: int) -> Callable[[str, int], int]:
-    highest = lowest + 2**bits - 1
-
-    def checked(name: str, value: int) -> int:
-        if type(value) is not int:
-            if isinstance(value, bool) or not hasattr(value, "__index__"):
-                raise TypeError(f"{name} must be int, not {type(value).__name__}")
-            value = operator.index(value)  # Such as an integer of NumPy.
-        if not lowest <= value <= highest:
-            raise InvalidArgument.of(name, f"{lowest} to {highest}", str(value))
-        return value
-
-    return checked
+def _integer(name: str, given: Any, lowest: int, highest: int) -> int:
+    if type(given) is not int and (isinstance(given, bool) or not hasattr(given, "__index__")):
+        raise TypeError(f"{name} must be int, not {type(given).__name__}")
+    number: int = given if type(given) is int else operator.index(given)  # Such as an integer of NumPy.
+    if not lowest <= number <= highest:
+        raise InvalidArgument.of(name, f"{lowest} to {highest}", str(number))
+    return number
 
 
-checked_int64 = _integer(64, -(2**63))
-checked_uint64 = _integer(64, 0)
-checked_int32 = _integer(32, -(2**31))
-checked_uint32 = _integer(32, 0)
+def checked_int64(name: str, given: Any) -> int:
+    return _integer(name, given, -0x8000_0000_0000_0000, 0x7FFF_FFFF_FFFF_FFFF)
+
+
+def checked_uint64(name: str, given: Any) -> int:
+    return _integer(name, given, 0, 0xFFFF_FFFF_FFFF_FFFF)
+
+
+def checked_int32(name: str, given: Any) -> int:
+    return _integer(name, given, -0x8000_0000, 0x7FFF_FFFF)
+
+
+def checked_uint32(name: str, given: Any) -> int:
+    return _integer(name, given, 0, 0xFFFF_FFFF)

@@ -1,17 +1,18 @@
-"""CacheService.Exchange: batches of requests on a long-lived stream. The Python client uses this path."""
+"""CacheService.Exchange: lone operations and batches on a long-lived stream. The clients use this path."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from itertools import chain
-from typing import Any
+from typing import Any, Final, TypeAlias
 
 from google.rpc.status_pb2 import Status
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.limits import MAX_COMBINED
+from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
     MaybePending,
@@ -25,13 +26,16 @@ from cacheservice.rpc.server import (
     too_late,
 )
 from cacheservice.server.codecs import columns as codec
+from cacheservice.server.codecs import flat as flat_codec
 from cacheservice.server.codecs.decode import (
+    REQUEST_ID_MASK,
     Bounds,
     Decoded,
     batch_size,
     first_attempt_ids,
     identify_rows,
     is_nearest,
+    key_,
     lease_wait_ms,
     wanted_lease,
 )
@@ -51,6 +55,7 @@ from cacheservice.server.gateway import (
     Errors,
     Gateway,
     MaybeDeferred,
+    Operation,
     Reads,
     Result,
     Set,
@@ -58,13 +63,21 @@ from cacheservice.server.gateway import (
     then,
 )
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import flat
+from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatRequest, FlatResponse
 from cacheservice.wire.status import DICTIONARIES_HEADER, ZSTANDARD, to_status
 
+Request: TypeAlias = pb.ExchangeRequest | FlatRequest
 
-def requests(message: pb.ExchangeRequest) -> Iterable[pb.ExchangeRequest]:
+_HIT: Final[int] = pb.GET_OUTCOME_HIT
+_ALL_VALID: Final = Decoded([], lambda operation: operation)
+
+
+def requests(message: pb.ExchangeRequest) -> Iterable[Request]:
     """Returns the batches in a message, in order: its own, and the batches nested in `more`."""
+    own = flat.request_from_proto(message.flat) if message.HasField("flat") else message
     more = message.more
-    return chain((message,), chain.from_iterable(map(requests, more))) if more else (message,)
+    return chain((own,), chain.from_iterable(map(requests, more))) if more else (own,)
 
 
 class Session:
@@ -105,30 +118,34 @@ class Exchange:
         session, begin = Session(caller, dictionaries, context.has_room_for), self._observed_begin
         return Pipeline(
             lambda request: begin(request, session),
+            read=flat.read_request,
             split=requests,
             shed=self.shed,
             on_slow=self._slow_log(caller.name),
         )
 
-    def shed(self, request: pb.ExchangeRequest, waited: float, expected: float) -> bytes | None:
+    def shed(self, request: Request, waited: float, expected: float) -> bytes | None:
         """Refuses a batch whose `expected` latency exceeds its timeout. Times are in seconds.
 
         For any other batch it deducts the time `waited` from the timeout, and returns None.
         """
-        if expected < 0.001:
-            return None
         timeout_ms = request.timeout_ms or self._gateway.default_timeout_ms
         if expected * 1_000 >= timeout_ms:
             self._gateway.count_shed()
             return self._serialize(request.batch_id, pb.ExchangeResponse(refused=_too_late()))
-        if waited_ms := int(waited * 1_000):
+        waited_ms = int(waited * 1_000)
+        if isinstance(request, FlatRequest):
+            request.waited_ms = waited_ms
+        elif waited_ms:
             request.timeout_ms = timeout_ms - waited_ms
         return None
 
-    def begin(self, request: pb.ExchangeRequest, session: Session) -> MaybePending:
+    def begin(self, request: Request, session: Session) -> MaybePending:
         """Executes a batch. Returns its serialised response, or a pending one if it has to wait."""
         batch_id = request.batch_id
         try:
+            if isinstance(request, FlatRequest):
+                return self._flat(request, session)
             kind: str = request.WhichOneof("batch") or ""
             if kind == "get":
                 return self._get(batch_id, request, session)
@@ -143,6 +160,66 @@ class Exchange:
             return self._encode_error(batch_id, error)
         except Exception:
             return self._encode_error(batch_id, internal_error())
+
+    def _flat(self, request: FlatRequest, session: Session) -> MaybePending:
+        """Executes a lone operation. Reads and plain writes take the way of columns, as in a batch."""
+        gateway, kind = self._gateway, request.kind
+        timeout_ms = request.timeout_ms
+        if request.waited_ms:
+            timeout_ms = (timeout_ms or gateway.default_timeout_ms) - request.waited_ms
+        if flat.GET <= kind <= flat.GET_OR_LEASE:
+            nearest, lease = kind == flat.GET_NEAREST, flat_codec.wanted_lease(request)
+            key, decompresses = key_(request.key), session.dictionaries is not None
+            found = gateway.get_value(session.caller, key, timeout_ms or None, nearest, lease, decompresses)
+            if isinstance(found, Deferred):
+                return self._pending(request.batch_id, found, partial(self._flat_read, request, session))
+            return self._flat_read(request, session, found)
+        if kind == flat.SET and not gateway.is_strict(request.key):
+            rows, request_id = [flat_codec.row(request, self._bounds)], request.request_id & REQUEST_ID_MASK
+            writes = gateway.set_many(
+                session.caller,
+                rows,
+                remaining_ms(timeout_ms, request.deadline_ms),
+                [request_id] if request_id else [],
+                request.timeout_ms if request_id else 0,
+            )
+            if isinstance(writes, Deferred):
+                return self._pending(request.batch_id, writes, partial(self._flat_write, request, session))
+            return self._flat_write(request, session, writes)
+        operations = [flat_codec.operation(request, self._bounds)]
+        if kind == flat.COLLECTION_RPC:
+            session.limit.admit(operations)
+        results = gateway.execute(session.caller, operations, remaining_ms(timeout_ms, request.deadline_ms))
+        if isinstance(results, Deferred):
+            encode = partial(self._flat_result, request, session, operations[0])
+            return self._pending(request.batch_id, results, encode)
+        return self._flat_result(request, session, operations[0], results)
+
+    def _flat_read(self, request: FlatRequest, session: Session, reads: bytes | Reads) -> bytes:
+        if isinstance(reads, bytes):
+            if len(reads) < MAX_FLAT_BYTES:
+                return self._serialize_flat(request, FlatResponse(_HIT, reads))
+            reads = Reads([_HIT], [reads])
+        if reads.compressed or not reads.has_values_only() or len(reads.values[0]) >= MAX_FLAT_BYTES:
+            return self._encode_reads(request.batch_id, session, {}, reads)
+        return self._serialize_flat(request, FlatResponse(reads.outcomes[0], reads.values[0]))
+
+    def _flat_write(self, request: FlatRequest, session: Session, writes: Writes) -> bytes:
+        if writes.errors:
+            return self._encode_writes(request.batch_id, session, {}, writes)
+        response = FlatResponse(flat_codec.STORED, b"", writes.versions[0], writes.replicas[0])
+        return self._serialize_flat(request, response)
+
+    def _flat_result(
+        self, request: FlatRequest, session: Session, operation: Operation, results: list[Result]
+    ) -> bytes:
+        response = flat_codec.response(request, operation, results[0])
+        if response is None:
+            return self._encode_operations(request.batch_id, session, _ALL_VALID, results)
+        return self._serialize_flat(request, response)
+
+    def _serialize_flat(self, request: FlatRequest, response: FlatResponse) -> bytes:
+        return response.serialize(request.batch_id, self._gateway.ring_epoch(), clock_ms())
 
     def _get(self, batch_id: int, request: pb.ExchangeRequest, session: Session) -> MaybePending:
         get = request.get

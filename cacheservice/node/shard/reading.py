@@ -31,6 +31,7 @@ from cacheservice.store import (
     Entry,
     Packed,
     is_collection,
+    is_compressed,
     is_fresh_for_loads,
     is_plain,
     load_ms_of,
@@ -89,7 +90,32 @@ def get_many(
     With `keep_compressed`, values are returned as stored, but still count with their uncompressed size.
     """
     now = shard.clock.now_ms()
-    stored = shard.store.get_many(keys, now)
+    return _columns(shard, keys, shard.store.get_many(keys, now), now, values_only, lease, keep_compressed)
+
+
+def get_value(shard: Shard, key: str, lease: int, keep_compressed: bool) -> bytes | Reads:
+    """Reads one key like `get_many` with `values_only`. If that says only "hit", returns just the value."""
+    now = shard.clock.now_ms()
+    packed = shard.store.get(key, now)
+    if packed is None or is_compressed(packed) or key in shard.hot.keys:
+        return _columns(shard, [key], [packed], now, True, lease, keep_compressed)
+    horizon = EARLIEST_LOADS * shard.max_early_refresh if lease else 0.0
+    if not (is_plain(packed) or is_fresh_for_loads(packed, now, horizon)):
+        return _columns(shard, [key], [packed], now, True, lease, keep_compressed)
+    if shard.recent_traffic.sampled(1, now):
+        shard.recent_traffic.record((key,), (_HIT,), (load_ms_of(packed),), now)
+    return value_of(Packed(packed))
+
+
+def _columns(
+    shard: Shard,
+    keys: list[str],
+    stored: list[bytes | None],
+    now: int,
+    values_only: bool,
+    lease: int,
+    keep_compressed: bool,
+) -> Reads:
     size = (ROW_BYTES + shard.compression.max_bytes_saved) * len(stored)
     for entry in stored:
         if entry is not None:

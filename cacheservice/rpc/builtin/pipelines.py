@@ -18,7 +18,7 @@ from cacheservice.rpc.http2.dispatch import Handler
 from cacheservice.rpc.http2.headers import DEADLINE_EXCEEDED, DONE, CallStatus, encode_headers, trailers
 from cacheservice.rpc.http2.memory_budget import COPIES, ConnectionBudget
 from cacheservice.rpc.http2.receiver import End
-from cacheservice.rpc.server import Method, Pipeline, call_status, internal_error
+from cacheservice.rpc.server import MIN_SHED_SECONDS, Method, Pipeline, call_status, internal_error
 from cacheservice.rpc.timing import TIMER_SECONDS, QueueDelayEstimator, SlowRequestTracker
 from cacheservice.wire.format import CHECKED_BYTES, LargeRequest, parse_request
 
@@ -119,21 +119,28 @@ class PipelinedCall:
     def message_received(self, message: bytes) -> None:
         if self._is_last:
             return
-        try:
-            # Only a message whose memory is counted may be kept until it is checked.
-            if len(message) < CHECKED_BYTES or not self._is_budgeted:
-                requests = self._requests_in(parse_request(self._parse, message))
-            else:
-                requests = self._once_checked(LargeRequest(self._parse, message))
-        except CacheServiceError as error:
-            self._abort(error)
-            return
-        is_large = self._is_budgeted and len(message) >= LARGE_BYTES
-        large = LargeMessage(self._stream.budget, len(message)) if is_large else None
         arrived = self._behind_since or self._arrivals.arrival_time()
         if arrived - self._turn_began > TIMER_SECONDS and self._left_in_turn >= 0:
             # Renews the allowance, so that a quiet stream never queues behind busy ones.
             self._turn_began, self._left_in_turn = arrived, REQUESTS_PER_TURN
+        read = self._pipeline.read
+        try:
+            only = None if read is None else read(message)
+            if only is not None:
+                if not (self._messages or self._is_paused or self._is_full() or self._left_in_turn <= 0):
+                    self._start(only, arrived, None, True)
+                    return
+                requests = iter((only,))
+            # Only a message whose memory is counted may be kept until it is checked.
+            elif len(message) < CHECKED_BYTES or not self._is_budgeted:
+                requests = self._requests_in(parse_request(self._parse, message))
+            else:
+                requests = self._once_checked(LargeRequest(self._parse, message))
+        except Exception as error:
+            self._abort(error if isinstance(error, InvalidArgument) else internal_error())
+            return
+        is_large = self._is_budgeted and len(message) >= LARGE_BYTES
+        large = LargeMessage(self._stream.budget, len(message)) if is_large else None
         self._messages.append(ReceivedMessage(requests, arrived, large))
         self._start_requests()
 
@@ -163,11 +170,9 @@ class PipelinedCall:
         """Starts as many waiting requests as the limits allow."""
         if not self._is_open:
             return
-        stream, tracker = self._stream, self._tracker
-        begin, shed = self._pipeline.begin, self._pipeline.shed
         try:
             while self._messages:
-                if len(self._in_flight) >= MAX_IN_FLIGHT or stream.is_behind(MAX_UNSENT_BYTES):
+                if self._is_full():
                     self._pause()
                     return
                 if self._left_in_turn <= 0:
@@ -184,24 +189,7 @@ class PipelinedCall:
                 if request is _STILL_CHECKING:
                     self._left_in_turn = 0
                     continue
-                self._left_in_turn -= 1
-                waited, expected = self._arrivals.wait(message.arrived)
-                if tracker is not None:
-                    tracker.start()
-                refusal = None if shed is None else shed(request, waited, expected)
-                response = refusal or begin(request)
-                if isinstance(response, bytes):
-                    stream.send(response)
-                    if tracker is not None:
-                        tracker.finish(request, message.arrived, waited)
-                    continue
-                if message.large is not None:
-                    message.large.retain_until(response.future)
-                self._in_flight.add(response.future)
-                build = response.build
-                if tracker is not None:
-                    build = tracker.defer(request, build, message.arrived, waited)
-                response.future.add_done_callback(partial(self._finished, build))
+                self._start(request, message.arrived, message.large, False)
         except Exception as error:
             self._abort(error if isinstance(error, InvalidArgument) else internal_error())
             return
@@ -209,6 +197,30 @@ class PipelinedCall:
             self._resume()
         if self._is_last and not self._in_flight:
             self.end(DONE)
+
+    def _is_full(self) -> bool:
+        return len(self._in_flight) >= MAX_IN_FLIGHT or self._stream.is_behind(MAX_UNSENT_BYTES)
+
+    def _start(self, request: Any, arrived: float, large: LargeMessage | None, is_alone: bool) -> None:
+        self._left_in_turn -= 1
+        tracker, shed = self._tracker, self._pipeline.shed
+        waited, expected = self._arrivals.wait(arrived)
+        if tracker is not None:
+            tracker.start()
+        refusal = None if shed is None or expected < MIN_SHED_SECONDS else shed(request, waited, expected)
+        response = refusal or self._pipeline.begin(request)
+        if isinstance(response, bytes):
+            self._stream.send(response, is_alone)
+            if tracker is not None:
+                tracker.finish(request, arrived, waited)
+            return
+        if large is not None:
+            large.retain_until(response.future)
+        self._in_flight.add(response.future)
+        build = response.build
+        if tracker is not None:
+            build = tracker.defer(request, build, arrived, waited)
+        response.future.add_done_callback(partial(self._finished, build, is_alone))
 
     def _pause(self) -> None:
         """Stops reading messages. Those read after the pause count as having arrived at its start."""
@@ -232,12 +244,12 @@ class PipelinedCall:
         self._left_in_turn = REQUESTS_PER_TURN
         self._start_requests()
 
-    def _finished(self, build: Callable[[], bytes], future: asyncio.Future[Any]) -> None:
+    def _finished(self, build: Callable[[], bytes], is_alone: bool, future: asyncio.Future[Any]) -> None:
         self._in_flight.discard(future)
         try:
             message = build()
             if self._is_open:
-                self._stream.send(message)
+                self._stream.send(message, is_alone and not self._in_flight)
         except asyncio.CancelledError:
             pass
         except Exception:

@@ -62,6 +62,11 @@ class Poller:
         events: list[tuple[int, int]] = self._poll.poll(ceil(seconds * 1_000) if seconds > 0 else 0)
         return [self._callbacks[descriptor] for descriptor, _ in events if descriptor in self._callbacks]
 
+    def wait_for_only(self, descriptor: int, milliseconds: int) -> bool:
+        """Waits like `wait`, and returns whether this socket and no other is ready."""
+        events: list[tuple[int, int]] = self._poll.poll(milliseconds)
+        return len(events) == 1 and events[0][0] == descriptor
+
 
 class PolledConnection:
     """A client's HTTP/2 connection to `target`. No method blocks. Not thread-safe.
@@ -103,6 +108,10 @@ class PolledConnection:
             raise ConnectionError(describe_error(error)) from error
         except ProtocolError as broken:
             raise ConnectionError(f"the peer breaks the protocol: {broken.reason}") from broken
+
+    def is_only_one_ready(self, milliseconds: int) -> bool:
+        """Waits for any socket of the poller, and returns whether it is this one alone."""
+        return self._poller.wait_for_only(self._descriptor, milliseconds)
 
     def ping(self) -> None:
         self.http2.ping(PING)
@@ -228,14 +237,17 @@ class PolledConnection:
 
     def _write(self, data: bytes) -> None:
         """Sends or queues the data. A broken connection is reported by the next `advance`."""
-        self._unsent.append(data)
         if self.http2.is_paused or self._descriptor < 0:
+            self._unsent.append(data)
             return
+        sent = 0
         try:
-            self._send()
+            sent = self._socket.send(data)
         except OSError as error:
             if error.errno is None:
                 raise
+        if sent < len(data):
+            self._unsent.append(memoryview(data)[sent:] if sent else data)
             self._await(select.POLLIN | select.POLLOUT, self._receive_and_send)
             self.http2.paused(True)
 

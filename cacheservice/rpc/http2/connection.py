@@ -397,8 +397,11 @@ class Stream:
                 self.window += more
                 self._connection.write(window_update(self.id, more))
 
-    def send(self, message: bytes) -> None:
-        """Sends a message, or queues it until the peer accepts it. Does nothing once the stream has ended."""
+    def send(self, message: bytes, is_alone: bool = False) -> None:
+        """Sends a message, or queues it until the peer accepts it. Does nothing once the stream has ended.
+
+        With `is_alone`, the message does not wait for others that could share its system call.
+        """
         if self.has_ended:
             return
         size = MESSAGE_HEADER_BYTES + len(message)
@@ -411,10 +414,12 @@ class Stream:
             return
         self._count_sent(size)
         prefix = message_header(self._last_flag, self.id, self.flag, len(message))
-        if size <= COPIED_BYTES:
-            connection.write(prefix + message)
-        else:
+        if size > COPIED_BYTES:
             connection.write_many([prefix, message])
+        elif is_alone:
+            connection.write_now(prefix + message)
+        else:
+            connection.write(prefix + message)
 
     def send_request(self, head: bytes, request: bytes) -> None:
         """Sends a client's headers and its only message, in a single write if possible."""
@@ -735,6 +740,8 @@ class Connection(FrameReader):
         self.write_many = write_many
         self.write_soon = write
         """Like `write`, for data that may wait until the end of this turn of the event loop."""
+        self.write_now = write
+        """Like `write`, for data that nothing will follow soon."""
         self.send_window = frames.INITIAL_WINDOW
         self.frame_bytes = frames.DEFAULT_FRAME_BYTES
         """Maximum payload of a frame that is sent."""

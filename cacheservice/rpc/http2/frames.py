@@ -138,6 +138,11 @@ def message_header(flags: int, stream: int, compressed_flag: bytes, size: int) -
     )
 
 
+def is_one_frame(data: bytes) -> bool:
+    """Whether the bytes are as long as the frame that they would begin."""
+    return len(data) > HEADER_BYTES and len(data) == HEADER_BYTES + (data[0] << 16 | data[1] << 8 | data[2])
+
+
 def parse_header(data: bytes, position: int) -> tuple[int, int, int, int, int]:
     """Parses the frame header at `position`.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import socket
 import struct
 import sys
@@ -12,7 +13,7 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMany
-from cacheservice.rpc.http2.frames import ProtocolError
+from cacheservice.rpc.http2.frames import ProtocolError, is_one_frame
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.util.certificates import names_in
 
@@ -57,6 +58,9 @@ NO_LINGER: Final = struct.pack("ii", 1, 0)
 _TCP_INFO: Final[int] = getattr(socket, "TCP_INFO", 0) if sys.platform.startswith("linux") else 0
 
 
+_write: Final[Callable[[int, bytes], int]] = os.write
+
+
 def _discard(_: object) -> None: ...
 
 
@@ -72,6 +76,24 @@ class CorkedWriter:
         self._is_corked = False
         self._held: list[bytes] = []
         self._held_bytes = 0
+        self._descriptor = -1
+        self._buffered: Callable[[], int] = int
+
+    def write_directly(self, descriptor: int, buffered: Callable[[], int]) -> None:
+        """Lets `write_now` use a plain socket whenever its transport has `buffered` no bytes."""
+        self._descriptor, self._buffered = descriptor, buffered
+
+    def write_now(self, data: bytes) -> None:
+        """Writes data that nothing will join. uvloop would hold it until the end of its iteration."""
+        if self._is_corked or self._descriptor < 0 or self._buffered():
+            self.write(data)
+            return
+        try:
+            sent: int = _write(self._descriptor, data)
+        except OSError:
+            sent = 0  # The transport deals with a full or broken socket.
+        if sent < len(data):
+            self._write(data[sent:])
 
     def write(self, data: bytes) -> None:
         if not self._is_corked:
@@ -104,6 +126,7 @@ class CorkedWriter:
     def discard(self) -> None:
         """Drops all data from now on, because the socket takes no more."""
         self._write = self._write_many = _discard
+        self._descriptor = -1
 
     def _flush(self) -> None:
         if held := self._held:
@@ -158,7 +181,7 @@ class Http2Protocol(asyncio.Protocol):
         self.connection = Connection(
             writer.write, writer.write_many, self._max_message_bytes, self._accept, self._shared_budget
         )
-        self.connection.write_soon = writer.write_soon
+        self.connection.write_soon, self.connection.write_now = writer.write_soon, writer.write_now
         self.connection.peer_names = names_in(self._transport.get_extra_info("peercert"))
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self.connection.begin()
@@ -167,6 +190,9 @@ class Http2Protocol(asyncio.Protocol):
         if isinstance(peer, tuple):
             self._expires_at += peer[1] % AGE_JITTER_SECONDS
         self._socket = self._transport.get_extra_info("socket")
+        is_plain = self._socket is not None and self._transport.get_extra_info("sslcontext") is None
+        if is_plain and os.name == "posix":
+            writer.write_directly(self._socket.fileno(), self._transport.get_write_buffer_size)
         if self._accept is None and self._socket is not None:
             # Otherwise the kernel would go on sending the requests of a closed connection, for minutes.
             with suppress(OSError):
@@ -215,7 +241,7 @@ class Http2Protocol(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        self._has_received = True
+        self._has_received, was_ready = True, self.connection.is_ready
         refusals, decoded = self.connection.refusals.writes, self.connection.headers.decoded
         try:
             self._receive(data)
@@ -224,7 +250,7 @@ class Http2Protocol(asyncio.Protocol):
         except Exception:
             _log.exception("bug in the handler of a stream; closing the connection")
             self._fail("internal error; the log has the details")
-        if self.connection.is_ready and not self.ready.done():
+        if self.connection.is_ready and not was_ready and not self.ready.done():
             self.ready.set_result(None)
         was_expensive = len(data) >= READ_BYTES or self.connection.headers.decoded - decoded >= DECODED_BYTES
         if was_expensive and self._accept is not None:
@@ -233,6 +259,9 @@ class Http2Protocol(asyncio.Protocol):
             self._read_later()
 
     def _receive(self, data: bytes) -> None:
+        if is_one_frame(data) and len(data) <= SMALL_BYTES:
+            self.connection.receive(data)
+            return
         self._writer.cork()
         try:
             self.connection.receive(data)
@@ -345,6 +374,7 @@ class Http2Protocol(asyncio.Protocol):
         """Closes the socket at once."""
         if self._transport is not None:
             self._writer.uncork()
+            self._writer.write_directly(-1, int)
             self._is_aborted = True
             self._transport.abort()
 

@@ -213,7 +213,8 @@ class _Range:
 def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
     members = _names("members", request.members)
 
-    def read(stored: StoredCollection) -> tuple[Any, int]:
+    def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
+        stored = opened[0]
         found = _sorted_set(stored)
         response = pb.SortedSetScoresResponse()
         response.size, response.version = found.size, stored.version
@@ -248,7 +249,8 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
 def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
     wanted = _names("names", request.names)
 
-    def read(stored: StoredCollection) -> tuple[Any, int]:
+    def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
+        stored = opened[0]
         found, now = _hash(stored), stored.now
         response: Any = pb.HashGetResponse()
         response.size, response.version = found.size, stored.version
@@ -341,7 +343,8 @@ def _count_fitting(elements: list[bytes], max_bytes: int) -> int:
 def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
     first, count = request.first, _limit("count", request.count, request.unlimited)
 
-    def read(stored: StoredCollection) -> tuple[Any, int]:
+    def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
+        stored = opened[0]
         found = _list(stored)
         start = first if first >= 0 else max(0, found.size + first)
         elements = found.elements(start, start + count)
@@ -375,7 +378,8 @@ def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
 def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
     members = _names("members", request.members)
 
-    def read(stored: StoredCollection) -> tuple[Any, int]:
+    def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
+        stored = opened[0]
         found = _set(stored)
         response = pb.SetContainsResponse(
             found=found.contains(members), size=found.size, version=stored.version
@@ -390,7 +394,8 @@ def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
     if after and at_random:
         raise InvalidArgument.of("after", "empty when at_random is true", repr(request.after[:64]))
 
-    def read(stored: StoredCollection) -> tuple[Any, int]:
+    def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
+        stored = opened[0]
         found = _set(stored)
         members = found.sample(limit, stored.random) if at_random else found.page(limit + 1, after)
         has_more = found.size > limit if at_random else len(members) > limit
@@ -439,10 +444,8 @@ def _set(stored: StoredCollection) -> PackedSet:
     return PackedSet(stored.packed, stored.start)
 
 
-def _read(request: Any, read: Callable[[StoredCollection], tuple[Any, int]]) -> ReadCollection:
-    return ReadCollection(
-        key_(request.key), lambda stored: read(stored[0]), request, for_copy=request.for_copy
-    )
+def _read(request: Any, read: Callable[[Sequence[StoredCollection]], tuple[Any, int]]) -> ReadCollection:
+    return ReadCollection(key_(request.key), read, request, for_copy=request.for_copy)
 
 
 def _write(

@@ -16,6 +16,7 @@ from cacheservice.limits import (
     MAX_TAG_BYTES,
     MAX_TAGS,
     MAX_TTL_SECONDS,
+    MIN_PERIOD_SECONDS,
 )
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.encoding import check_size
@@ -45,7 +46,6 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.format import ViewedMessage
 
 MAX_LEASE_WAIT_MS = 60_000
-MIN_PERIOD_SECONDS = 0.001
 MAX_VERSION = 2**63
 MAX_AGE_MS = 2**48
 MAX_TOKEN_BYTES = 64
@@ -56,7 +56,7 @@ DEFAULT_PAGE_SIZE = 100
 MAX_LISTED_KEYS = 1_000
 DEFAULT_LISTED_KEYS = 20
 
-_REQUEST_ID_MASK: Final = (1 << 62) - 1
+REQUEST_ID_MASK: Final = (1 << 62) - 1
 """The bits of a request id that count. Compiled code handles such numbers without allocating them."""
 _MAX_UTF8_BYTES: Final = 4
 _READ_PREFERENCES = frozenset(pb.ReadPreference.values())
@@ -156,7 +156,7 @@ def identify(operation: object, request_id: int, retry_window_ms: int, timeout_m
     if isinstance(operation, (Set, WriteCollection)) and operation.lease_token:
         return
     if isinstance(operation, Write):
-        operation.request_id = request_id & _REQUEST_ID_MASK
+        operation.request_id = request_id & REQUEST_ID_MASK
         operation.retry_window_ms = retry_window_ms
         operation.timeout_ms = timeout_ms
 
@@ -164,8 +164,8 @@ def identify(operation: object, request_id: int, retry_window_ms: int, timeout_m
 def first_attempt_ids(request: pb.ExchangeRequest, size: int) -> Sequence[int] | None:
     """Returns the request ids of a batch of `size` rows, if it has any; None if it needs `identify_rows`."""
     attempt = request.attempt
-    first: int = attempt.request_id & _REQUEST_ID_MASK
-    if attempt.retry_window_ms or request.request_offsets or first + size > _REQUEST_ID_MASK:
+    first: int = attempt.request_id & REQUEST_ID_MASK
+    if attempt.retry_window_ms or request.request_offsets or first + size > REQUEST_ID_MASK:
         return None
     return range(first, first + size) if first else ()
 
@@ -175,7 +175,7 @@ def identify_rows(
 ) -> None:
     """Gives the writes among a batch's valid rows their request ids. `refused` has the other rows."""
     attempt = request.attempt
-    first: int = attempt.request_id & _REQUEST_ID_MASK
+    first: int = attempt.request_id & REQUEST_ID_MASK
     if not first:
         return
     window_ms: int = attempt.retry_window_ms
@@ -223,15 +223,19 @@ def rate_limit(request: pb.RateLimitRequest) -> RateLimit:
     key, limit = key_(request.key), request.limit
     burst = request.burst if request.HasField("burst") else limit
     cost = request.cost if request.HasField("cost") else 1
-    if not limit or not burst:
-        raise InvalidArgument.of("burst" if limit else "limit", "at least 1", "0")
-    if cost > burst:
-        raise InvalidArgument.of("cost", f"at most the burst, {burst}", str(cost))
+    check_bucket(limit, burst, cost)
     period = request.period_seconds
     if not MIN_PERIOD_SECONDS <= period <= MAX_TTL_SECONDS:
         bound = f"a number from {MIN_PERIOD_SECONDS} to {MAX_TTL_SECONDS:.0f}"
         raise InvalidArgument.of("period_seconds", bound, f"{period:.15g}")
     return with_attempt(RateLimit(key, limit, round(period * 1_000), burst, cost), request)
+
+
+def check_bucket(limit: int, burst: int, cost: int) -> None:
+    if not limit or not burst:
+        raise InvalidArgument.of("burst" if limit else "limit", "at least 1", "0")
+    if cost > burst:
+        raise InvalidArgument.of("cost", f"at most the burst, {burst}", str(cost))
 
 
 def invalidated_tags(request: pb.InvalidateTagRequest) -> list[str]:

@@ -233,30 +233,35 @@ def range_tombstone_from_proto(tombstone: peer_pb2.RangeTombstone) -> RangeTombs
 def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, bounds: Bounds) -> Operation:
     """Decodes one of a batch of operations, from a client or another node."""
     kind: str = request.WhichOneof("operation") or ""
-    match kind:
-        case "collection":
-            return collections.operation(request.collection)
+    if kind == "collection":
+        return collections.operation(request.collection)
+    if kind == "transaction" and isinstance(request, peer_pb2.Operation):
+        return _transaction(request.transaction, bounds)
+    return key_operation(kind, getattr(request, kind, None), bounds)
+
+
+def key_operation(field: str, request: Any, bounds: Bounds) -> Operation:
+    """Decodes the request of CacheService that belongs in this field of KeyOperation."""
+    match field:
         case "get":
-            read = decode.get(request.get)
-            if read.lease and (wait_ms := request.get.lease.wait_ms):
+            read = decode.get(request)
+            if read.lease and (wait_ms := request.lease.wait_ms):
                 raise InvalidArgument.of("lease.wait_ms", "0 in a batch of operations", str(wait_ms))
             return read
         case "set":
-            return decode.set_(request.set, bounds)
+            return decode.set_(request, bounds)
         case "delete":
-            return decode.delete(request.delete)
+            return decode.delete(request)
         case "touch":
-            return decode.touch(request.touch)
+            return decode.touch(request)
         case "increment":
-            return decode.increment(request.increment)
+            return decode.increment(request)
         case "rate_limit":
-            return decode.rate_limit(request.rate_limit)
+            return decode.rate_limit(request)
         case "release":
-            return decode.release(request.release)
+            return decode.release(request)
         case "renew":
-            return decode.renew(request.renew)
-        case "transaction" if isinstance(request, peer_pb2.Operation):
-            return _transaction(request.transaction, bounds)
+            return decode.renew(request)
         case _:
             raise InvalidArgument.of("operation", "present", "none")
 

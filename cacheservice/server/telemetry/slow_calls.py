@@ -18,6 +18,8 @@ from cacheservice.rpc.server import OnSlow
 from cacheservice.telemetry.latency import QUEUE, REASONS, CallWaits
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1 import cache_pb2, peer_pb2
+from cacheservice.wire import flat
+from cacheservice.wire.flat import FlatRequest
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
 MINUTES: Final = 5
@@ -25,6 +27,14 @@ MINUTES: Final = 5
 MAX_KEPT: Final = 5
 """Number of slow calls that are kept per minute and cause, and reported per cause."""
 _MINUTE: Final = 60.0
+_BATCH_OF_KIND: Final = {
+    flat.GET: "get",
+    flat.GET_NEAREST: "get",
+    flat.GET_OR_LEASE: "get",
+    flat.SET: "set",
+    flat.DELETE: "delete",
+}
+"""A lone operation is logged under the same name as in a batch."""
 
 
 class SlowCall(NamedTuple):
@@ -127,8 +137,10 @@ def _to_proto(call: SlowCall, now: float) -> pb.SlowCall:
     )
 
 
-def describe_batch(caller: str, request: cache_pb2.ExchangeRequest) -> CallDescription:
+def describe_batch(caller: str, request: cache_pb2.ExchangeRequest | FlatRequest) -> CallDescription:
     """Returns the method, first key and caller of a client's batch, for the slow call log."""
+    if isinstance(request, FlatRequest):
+        return f"{EXCHANGE[1:]} {_BATCH_OF_KIND.get(request.kind, 'operations')}", request.key, caller
     kind = request.WhichOneof("batch")
     if kind is None:
         return EXCHANGE[1:], "", caller

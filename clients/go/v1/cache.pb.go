@@ -459,6 +459,100 @@ func (TouchOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
 }
 
+// The operation of a FlatRequest. Each comment names the fields that it uses, and after the arrow those of its
+// FlatResponse. Bounds, rights and errors are those of the same operation in a batch.
+type FlatKind int32
+
+const (
+	// Not valid.
+	FlatKind_FLAT_KIND_UNSPECIFIED FlatKind = 0
+	// Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a hot key, a
+	// compressed value or a lease, gets GetResultColumns instead.
+	FlatKind_FLAT_KIND_GET FlatKind = 1
+	// As GET, with READ_PREFERENCE_NEAREST.
+	FlatKind_FLAT_KIND_GET_NEAREST FlatKind = 2
+	// As GET, and asks for the lease with `short_first`.
+	FlatKind_FLAT_KIND_GET_OR_LEASE FlatKind = 3
+	// Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas.
+	FlatKind_FLAT_KIND_SET FlatKind = 4
+	// As SET, if the key has no entry.
+	FlatKind_FLAT_KIND_SET_IF_ABSENT FlatKind = 5
+	// Removes the entry -> `outcome` is a DeleteOutcome, and `version`.
+	FlatKind_FLAT_KIND_DELETE FlatKind = 6
+	// Sets `ttl_ms` -> `outcome` is a TouchOutcome, and `version`.
+	FlatKind_FLAT_KIND_TOUCH FlatKind = 7
+	// `first` is delta, `second` initial, `third` 1 for if_present, and `ttl_ms` -> `first` is the value; `version`,
+	// which is 0 if no counter was found.
+	FlatKind_FLAT_KIND_INCREMENT FlatKind = 8
+	// `first` is limit, `second` burst, `third` cost, and `ttl_ms` the period -> `outcome` is 1 if allowed; `first`
+	// is remaining, `second` retry_after_ms, `third` reset_after_ms, and `version`.
+	FlatKind_FLAT_KIND_RATE_LIMIT FlatKind = 9
+	// `value` is the serialised request with the field number `first` in KeyOperation, but not `renew` or
+	// `collection`. `key` must be that request's key -> `value` is the serialised response.
+	FlatKind_FLAT_KIND_KEY_RPC FlatKind = 10
+	// As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first.
+	FlatKind_FLAT_KIND_COLLECTION_RPC FlatKind = 11
+)
+
+// Enum value maps for FlatKind.
+var (
+	FlatKind_name = map[int32]string{
+		0:  "FLAT_KIND_UNSPECIFIED",
+		1:  "FLAT_KIND_GET",
+		2:  "FLAT_KIND_GET_NEAREST",
+		3:  "FLAT_KIND_GET_OR_LEASE",
+		4:  "FLAT_KIND_SET",
+		5:  "FLAT_KIND_SET_IF_ABSENT",
+		6:  "FLAT_KIND_DELETE",
+		7:  "FLAT_KIND_TOUCH",
+		8:  "FLAT_KIND_INCREMENT",
+		9:  "FLAT_KIND_RATE_LIMIT",
+		10: "FLAT_KIND_KEY_RPC",
+		11: "FLAT_KIND_COLLECTION_RPC",
+	}
+	FlatKind_value = map[string]int32{
+		"FLAT_KIND_UNSPECIFIED":    0,
+		"FLAT_KIND_GET":            1,
+		"FLAT_KIND_GET_NEAREST":    2,
+		"FLAT_KIND_GET_OR_LEASE":   3,
+		"FLAT_KIND_SET":            4,
+		"FLAT_KIND_SET_IF_ABSENT":  5,
+		"FLAT_KIND_DELETE":         6,
+		"FLAT_KIND_TOUCH":          7,
+		"FLAT_KIND_INCREMENT":      8,
+		"FLAT_KIND_RATE_LIMIT":     9,
+		"FLAT_KIND_KEY_RPC":        10,
+		"FLAT_KIND_COLLECTION_RPC": 11,
+	}
+)
+
+func (x FlatKind) Enum() *FlatKind {
+	p := new(FlatKind)
+	*p = x
+	return p
+}
+
+func (x FlatKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (FlatKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_cacheservice_v1_cache_proto_enumTypes[7].Descriptor()
+}
+
+func (FlatKind) Type() protoreflect.EnumType {
+	return &file_cacheservice_v1_cache_proto_enumTypes[7]
+}
+
+func (x FlatKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use FlatKind.Descriptor instead.
+func (FlatKind) EnumDescriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
+}
+
 // Requests the lease of a key, the right to load its value from the origin (Nishtala et al., "Scaling Memcache at
 // Facebook", NSDI 2013). One caller at a time holds it; the others wait for its Set, or use the stale value. The
 // key's primary serves such reads, regardless of read_preference.
@@ -3147,6 +3241,264 @@ func (x *KeyOperations) GetOperations() []*KeyOperation {
 	return nil
 }
 
+// The first attempt of one operation, for a caller that has nothing to combine it with. A retry is an ordinary batch.
+//
+// Set every field, even to 0, and no other field of the ExchangeRequest. The numbers then have fixed positions, and
+// a node reads a message of less than 32 KiB without a protobuf parser. Other encodings mean the same, but are
+// slower. Errors are in `refused` or `errors`, and a result of 32 KiB or more has the form of a batch.
+type FlatRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in ExchangeRequest, whose own batch_id, timeout_ms, deadline_ms and attempt are ignored.
+	BatchId *uint64 `protobuf:"fixed64,1,opt,name=batch_id,json=batchId,proto3,oneof" json:"batch_id,omitempty"`
+	// As in ExchangeRequest. With a request_id, it is also Attempt.timeout_ms.
+	TimeoutMs *uint32 `protobuf:"fixed32,2,opt,name=timeout_ms,json=timeoutMs,proto3,oneof" json:"timeout_ms,omitempty"`
+	// As in ExchangeRequest.
+	DeadlineMs *uint64 `protobuf:"fixed64,3,opt,name=deadline_ms,json=deadlineMs,proto3,oneof" json:"deadline_ms,omitempty"`
+	// As in Attempt; 0 for a read.
+	RequestId *uint64 `protobuf:"fixed64,4,opt,name=request_id,json=requestId,proto3,oneof" json:"request_id,omitempty"`
+	// The operation.
+	Kind *FlatKind `protobuf:"varint,5,opt,name=kind,proto3,enum=cacheservice.v1.FlatKind,oneof" json:"kind,omitempty"`
+	// A duration in milliseconds, of at most ten years; see FlatKind.
+	TtlMs *uint64 `protobuf:"fixed64,6,opt,name=ttl_ms,json=ttlMs,proto3,oneof" json:"ttl_ms,omitempty"`
+	// See FlatKind.
+	First *int64 `protobuf:"fixed64,7,opt,name=first,proto3,oneof" json:"first,omitempty"`
+	// See FlatKind.
+	Second *int64 `protobuf:"fixed64,8,opt,name=second,proto3,oneof" json:"second,omitempty"`
+	// See FlatKind.
+	Third *int64 `protobuf:"fixed64,9,opt,name=third,proto3,oneof" json:"third,omitempty"`
+	// The key, 1 to 1,024 bytes.
+	Key *string `protobuf:"bytes,10,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	// See FlatKind.
+	Value         []byte `protobuf:"bytes,11,opt,name=value,proto3,oneof" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FlatRequest) Reset() {
+	*x = FlatRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FlatRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FlatRequest) ProtoMessage() {}
+
+func (x *FlatRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FlatRequest.ProtoReflect.Descriptor instead.
+func (*FlatRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *FlatRequest) GetBatchId() uint64 {
+	if x != nil && x.BatchId != nil {
+		return *x.BatchId
+	}
+	return 0
+}
+
+func (x *FlatRequest) GetTimeoutMs() uint32 {
+	if x != nil && x.TimeoutMs != nil {
+		return *x.TimeoutMs
+	}
+	return 0
+}
+
+func (x *FlatRequest) GetDeadlineMs() uint64 {
+	if x != nil && x.DeadlineMs != nil {
+		return *x.DeadlineMs
+	}
+	return 0
+}
+
+func (x *FlatRequest) GetRequestId() uint64 {
+	if x != nil && x.RequestId != nil {
+		return *x.RequestId
+	}
+	return 0
+}
+
+func (x *FlatRequest) GetKind() FlatKind {
+	if x != nil && x.Kind != nil {
+		return *x.Kind
+	}
+	return FlatKind_FLAT_KIND_UNSPECIFIED
+}
+
+func (x *FlatRequest) GetTtlMs() uint64 {
+	if x != nil && x.TtlMs != nil {
+		return *x.TtlMs
+	}
+	return 0
+}
+
+func (x *FlatRequest) GetFirst() int64 {
+	if x != nil && x.First != nil {
+		return *x.First
+	}
+	return 0
+}
+
+func (x *FlatRequest) GetSecond() int64 {
+	if x != nil && x.Second != nil {
+		return *x.Second
+	}
+	return 0
+}
+
+func (x *FlatRequest) GetThird() int64 {
+	if x != nil && x.Third != nil {
+		return *x.Third
+	}
+	return 0
+}
+
+func (x *FlatRequest) GetKey() string {
+	if x != nil && x.Key != nil {
+		return *x.Key
+	}
+	return ""
+}
+
+func (x *FlatRequest) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+// The result of a FlatRequest that has succeeded. Every field is set, and no other field of the ExchangeResponse.
+type FlatResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The request's batch_id.
+	BatchId *uint64 `protobuf:"fixed64,1,opt,name=batch_id,json=batchId,proto3,oneof" json:"batch_id,omitempty"`
+	// As in ExchangeResponse.
+	RingEpoch *uint64 `protobuf:"fixed64,2,opt,name=ring_epoch,json=ringEpoch,proto3,oneof" json:"ring_epoch,omitempty"`
+	// As in ExchangeResponse.
+	ClockMs *uint64 `protobuf:"fixed64,3,opt,name=clock_ms,json=clockMs,proto3,oneof" json:"clock_ms,omitempty"`
+	// See FlatKind.
+	Outcome *uint32 `protobuf:"fixed32,4,opt,name=outcome,proto3,oneof" json:"outcome,omitempty"`
+	// The entry's version after a write.
+	Version *uint64 `protobuf:"fixed64,5,opt,name=version,proto3,oneof" json:"version,omitempty"`
+	// See FlatKind.
+	First *int64 `protobuf:"fixed64,6,opt,name=first,proto3,oneof" json:"first,omitempty"`
+	// See FlatKind.
+	Second *int64 `protobuf:"fixed64,7,opt,name=second,proto3,oneof" json:"second,omitempty"`
+	// See FlatKind.
+	Third *int64 `protobuf:"fixed64,8,opt,name=third,proto3,oneof" json:"third,omitempty"`
+	// See FlatKind.
+	Value         []byte `protobuf:"bytes,9,opt,name=value,proto3,oneof" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FlatResponse) Reset() {
+	*x = FlatResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FlatResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FlatResponse) ProtoMessage() {}
+
+func (x *FlatResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FlatResponse.ProtoReflect.Descriptor instead.
+func (*FlatResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *FlatResponse) GetBatchId() uint64 {
+	if x != nil && x.BatchId != nil {
+		return *x.BatchId
+	}
+	return 0
+}
+
+func (x *FlatResponse) GetRingEpoch() uint64 {
+	if x != nil && x.RingEpoch != nil {
+		return *x.RingEpoch
+	}
+	return 0
+}
+
+func (x *FlatResponse) GetClockMs() uint64 {
+	if x != nil && x.ClockMs != nil {
+		return *x.ClockMs
+	}
+	return 0
+}
+
+func (x *FlatResponse) GetOutcome() uint32 {
+	if x != nil && x.Outcome != nil {
+		return *x.Outcome
+	}
+	return 0
+}
+
+func (x *FlatResponse) GetVersion() uint64 {
+	if x != nil && x.Version != nil {
+		return *x.Version
+	}
+	return 0
+}
+
+func (x *FlatResponse) GetFirst() int64 {
+	if x != nil && x.First != nil {
+		return *x.First
+	}
+	return 0
+}
+
+func (x *FlatResponse) GetSecond() int64 {
+	if x != nil && x.Second != nil {
+		return *x.Second
+	}
+	return 0
+}
+
+func (x *FlatResponse) GetThird() int64 {
+	if x != nil && x.Third != nil {
+		return *x.Third
+	}
+	return 0
+}
+
+func (x *FlatResponse) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
 // One batch from the caller.
 type ExchangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3163,6 +3515,7 @@ type ExchangeRequest struct {
 	//	*ExchangeRequest_Set
 	//	*ExchangeRequest_Delete
 	//	*ExchangeRequest_Operations
+	//	*ExchangeRequest_Flat
 	Batch isExchangeRequest_Batch `protobuf_oneof:"batch"`
 	// Further batches, executed in order after this one. Each gets its own response. One message with several batches
 	// is cheaper than one message for each.
@@ -3184,7 +3537,7 @@ type ExchangeRequest struct {
 
 func (x *ExchangeRequest) Reset() {
 	*x = ExchangeRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3196,7 +3549,7 @@ func (x *ExchangeRequest) String() string {
 func (*ExchangeRequest) ProtoMessage() {}
 
 func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3209,7 +3562,7 @@ func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ExchangeRequest) GetBatchId() uint64 {
@@ -3264,6 +3617,15 @@ func (x *ExchangeRequest) GetOperations() *KeyOperations {
 	if x != nil {
 		if x, ok := x.Batch.(*ExchangeRequest_Operations); ok {
 			return x.Operations
+		}
+	}
+	return nil
+}
+
+func (x *ExchangeRequest) GetFlat() *FlatRequest {
+	if x != nil {
+		if x, ok := x.Batch.(*ExchangeRequest_Flat); ok {
+			return x.Flat
 		}
 	}
 	return nil
@@ -3328,6 +3690,11 @@ type ExchangeRequest_Operations struct {
 	Operations *KeyOperations `protobuf:"bytes,9,opt,name=operations,proto3,oneof"`
 }
 
+type ExchangeRequest_Flat struct {
+	// One operation, in the form that costs the least.
+	Flat *FlatRequest `protobuf:"bytes,15,opt,name=flat,proto3,oneof"`
+}
+
 func (*ExchangeRequest_Get) isExchangeRequest_Batch() {}
 
 func (*ExchangeRequest_Set) isExchangeRequest_Batch() {}
@@ -3335,6 +3702,8 @@ func (*ExchangeRequest_Set) isExchangeRequest_Batch() {}
 func (*ExchangeRequest_Delete) isExchangeRequest_Batch() {}
 
 func (*ExchangeRequest_Operations) isExchangeRequest_Batch() {}
+
+func (*ExchangeRequest_Flat) isExchangeRequest_Batch() {}
 
 // Entries read, as columns in the order of the keys. Where an error is listed the outcome is UNSPECIFIED.
 type GetResultColumns struct {
@@ -3365,7 +3734,7 @@ type GetResultColumns struct {
 
 func (x *GetResultColumns) Reset() {
 	*x = GetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3377,7 +3746,7 @@ func (x *GetResultColumns) String() string {
 func (*GetResultColumns) ProtoMessage() {}
 
 func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3390,7 +3759,7 @@ func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResultColumns.ProtoReflect.Descriptor instead.
 func (*GetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *GetResultColumns) GetOutcomes() []GetOutcome {
@@ -3489,7 +3858,7 @@ type Dictionary struct {
 
 func (x *Dictionary) Reset() {
 	*x = Dictionary{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3501,7 +3870,7 @@ func (x *Dictionary) String() string {
 func (*Dictionary) ProtoMessage() {}
 
 func (x *Dictionary) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3514,7 +3883,7 @@ func (x *Dictionary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dictionary.ProtoReflect.Descriptor instead.
 func (*Dictionary) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Dictionary) GetNumber() uint32 {
@@ -3569,7 +3938,7 @@ type LeaseAt struct {
 
 func (x *LeaseAt) Reset() {
 	*x = LeaseAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3581,7 +3950,7 @@ func (x *LeaseAt) String() string {
 func (*LeaseAt) ProtoMessage() {}
 
 func (x *LeaseAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3594,7 +3963,7 @@ func (x *LeaseAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAt.ProtoReflect.Descriptor instead.
 func (*LeaseAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaseAt) GetIndex() uint32 {
@@ -3638,7 +4007,7 @@ type LoadFailureAt struct {
 
 func (x *LoadFailureAt) Reset() {
 	*x = LoadFailureAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3650,7 +4019,7 @@ func (x *LoadFailureAt) String() string {
 func (*LoadFailureAt) ProtoMessage() {}
 
 func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3663,7 +4032,7 @@ func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadFailureAt.ProtoReflect.Descriptor instead.
 func (*LoadFailureAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LoadFailureAt) GetIndex() uint32 {
@@ -3693,7 +4062,7 @@ type SetResultColumns struct {
 
 func (x *SetResultColumns) Reset() {
 	*x = SetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3705,7 +4074,7 @@ func (x *SetResultColumns) String() string {
 func (*SetResultColumns) ProtoMessage() {}
 
 func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3718,7 +4087,7 @@ func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResultColumns.ProtoReflect.Descriptor instead.
 func (*SetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SetResultColumns) GetVersions() []uint64 {
@@ -3748,7 +4117,7 @@ type DeleteResultColumns struct {
 
 func (x *DeleteResultColumns) Reset() {
 	*x = DeleteResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3760,7 +4129,7 @@ func (x *DeleteResultColumns) String() string {
 func (*DeleteResultColumns) ProtoMessage() {}
 
 func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3773,7 +4142,7 @@ func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResultColumns.ProtoReflect.Descriptor instead.
 func (*DeleteResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DeleteResultColumns) GetOutcomes() []DeleteOutcome {
@@ -3813,7 +4182,7 @@ type KeyResult struct {
 
 func (x *KeyResult) Reset() {
 	*x = KeyResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3825,7 +4194,7 @@ func (x *KeyResult) String() string {
 func (*KeyResult) ProtoMessage() {}
 
 func (x *KeyResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3838,7 +4207,7 @@ func (x *KeyResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResult.ProtoReflect.Descriptor instead.
 func (*KeyResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *KeyResult) GetResult() isKeyResult_Result {
@@ -4007,7 +4376,7 @@ type KeyResults struct {
 
 func (x *KeyResults) Reset() {
 	*x = KeyResults{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4019,7 +4388,7 @@ func (x *KeyResults) String() string {
 func (*KeyResults) ProtoMessage() {}
 
 func (x *KeyResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4032,7 +4401,7 @@ func (x *KeyResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResults.ProtoReflect.Descriptor instead.
 func (*KeyResults) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *KeyResults) GetResults() []*KeyResult {
@@ -4055,7 +4424,7 @@ type ExchangeError struct {
 
 func (x *ExchangeError) Reset() {
 	*x = ExchangeError{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4067,7 +4436,7 @@ func (x *ExchangeError) String() string {
 func (*ExchangeError) ProtoMessage() {}
 
 func (x *ExchangeError) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4080,7 +4449,7 @@ func (x *ExchangeError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeError.ProtoReflect.Descriptor instead.
 func (*ExchangeError) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ExchangeError) GetIndex() uint32 {
@@ -4112,6 +4481,7 @@ type ExchangeResponse struct {
 	//	*ExchangeResponse_Set
 	//	*ExchangeResponse_Delete
 	//	*ExchangeResponse_Operations
+	//	*ExchangeResponse_Flat
 	Batch isExchangeResponse_Batch `protobuf_oneof:"batch"`
 	// The keys that failed; usually empty.
 	Errors []*ExchangeError `protobuf:"bytes,6,rep,name=errors,proto3" json:"errors,omitempty"`
@@ -4128,7 +4498,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4140,7 +4510,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4153,7 +4523,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ExchangeResponse) GetBatchId() uint64 {
@@ -4213,6 +4583,15 @@ func (x *ExchangeResponse) GetOperations() *KeyResults {
 	return nil
 }
 
+func (x *ExchangeResponse) GetFlat() *FlatResponse {
+	if x != nil {
+		if x, ok := x.Batch.(*ExchangeResponse_Flat); ok {
+			return x.Flat
+		}
+	}
+	return nil
+}
+
 func (x *ExchangeResponse) GetErrors() []*ExchangeError {
 	if x != nil {
 		return x.Errors
@@ -4265,6 +4644,11 @@ type ExchangeResponse_Operations struct {
 	Operations *KeyResults `protobuf:"bytes,9,opt,name=operations,proto3,oneof"`
 }
 
+type ExchangeResponse_Flat struct {
+	// The result of a FlatRequest.
+	Flat *FlatResponse `protobuf:"bytes,15,opt,name=flat,proto3,oneof"`
+}
+
 func (*ExchangeResponse_Get) isExchangeResponse_Batch() {}
 
 func (*ExchangeResponse_Set) isExchangeResponse_Batch() {}
@@ -4272,6 +4656,8 @@ func (*ExchangeResponse_Set) isExchangeResponse_Batch() {}
 func (*ExchangeResponse_Delete) isExchangeResponse_Batch() {}
 
 func (*ExchangeResponse_Operations) isExchangeResponse_Batch() {}
+
+func (*ExchangeResponse_Flat) isExchangeResponse_Batch() {}
 
 // Selects the keys and nodes to watch.
 type WatchRequest struct {
@@ -4292,7 +4678,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4304,7 +4690,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4317,7 +4703,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -4360,7 +4746,7 @@ type Invalidation struct {
 
 func (x *Invalidation) Reset() {
 	*x = Invalidation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4372,7 +4758,7 @@ func (x *Invalidation) String() string {
 func (*Invalidation) ProtoMessage() {}
 
 func (x *Invalidation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4385,7 +4771,7 @@ func (x *Invalidation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidation.ProtoReflect.Descriptor instead.
 func (*Invalidation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Invalidation) GetTarget() isInvalidation_Target {
@@ -4464,7 +4850,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4476,7 +4862,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4489,7 +4875,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
 }
 
 // Events were lost: drop everything that is cached from this node.
@@ -4503,7 +4889,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4515,7 +4901,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4528,7 +4914,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Gap) GetLost() uint64 {
@@ -4571,7 +4957,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4583,7 +4969,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4596,7 +4982,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *WatchResponse) GetNode() string {
@@ -4721,7 +5107,7 @@ type InvalidateTagRequest struct {
 
 func (x *InvalidateTagRequest) Reset() {
 	*x = InvalidateTagRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4733,7 +5119,7 @@ func (x *InvalidateTagRequest) String() string {
 func (*InvalidateTagRequest) ProtoMessage() {}
 
 func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4746,7 +5132,7 @@ func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagRequest.ProtoReflect.Descriptor instead.
 func (*InvalidateTagRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *InvalidateTagRequest) GetTag() string {
@@ -4785,7 +5171,7 @@ type InvalidateTagResponse struct {
 
 func (x *InvalidateTagResponse) Reset() {
 	*x = InvalidateTagResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4797,7 +5183,7 @@ func (x *InvalidateTagResponse) String() string {
 func (*InvalidateTagResponse) ProtoMessage() {}
 
 func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4810,7 +5196,7 @@ func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagResponse.ProtoReflect.Descriptor instead.
 func (*InvalidateTagResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *InvalidateTagResponse) GetRemoved() uint64 {
@@ -4847,7 +5233,7 @@ type InvalidatePrefixRequest struct {
 
 func (x *InvalidatePrefixRequest) Reset() {
 	*x = InvalidatePrefixRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4859,7 +5245,7 @@ func (x *InvalidatePrefixRequest) String() string {
 func (*InvalidatePrefixRequest) ProtoMessage() {}
 
 func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4872,7 +5258,7 @@ func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixRequest.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *InvalidatePrefixRequest) GetPrefix() string {
@@ -4904,7 +5290,7 @@ type InvalidatePrefixResponse struct {
 
 func (x *InvalidatePrefixResponse) Reset() {
 	*x = InvalidatePrefixResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4916,7 +5302,7 @@ func (x *InvalidatePrefixResponse) String() string {
 func (*InvalidatePrefixResponse) ProtoMessage() {}
 
 func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4929,7 +5315,7 @@ func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixResponse.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *InvalidatePrefixResponse) GetRemoved() uint64 {
@@ -4970,7 +5356,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4982,7 +5368,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4995,7 +5381,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ScanRequest) GetPrefix() string {
@@ -5067,7 +5453,7 @@ type EntryInfo struct {
 
 func (x *EntryInfo) Reset() {
 	*x = EntryInfo{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5079,7 +5465,7 @@ func (x *EntryInfo) String() string {
 func (*EntryInfo) ProtoMessage() {}
 
 func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5092,7 +5478,7 @@ func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
 func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *EntryInfo) GetKey() string {
@@ -5218,7 +5604,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5230,7 +5616,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5243,7 +5629,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ScanResponse) GetEntries() []*EntryInfo {
@@ -5297,7 +5683,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5309,7 +5695,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5322,7 +5708,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ExportRequest) GetPrefix() string {
@@ -5393,7 +5779,7 @@ type ExportColumn struct {
 
 func (x *ExportColumn) Reset() {
 	*x = ExportColumn{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5405,7 +5791,7 @@ func (x *ExportColumn) String() string {
 func (*ExportColumn) ProtoMessage() {}
 
 func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5418,7 +5804,7 @@ func (x *ExportColumn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
 func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ExportColumn) GetName() string {
@@ -5470,7 +5856,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5482,7 +5868,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5495,7 +5881,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ExportResponse) GetRows() uint32 {
@@ -5760,7 +6146,57 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\rKeyOperations\x12=\n" +
 	"\n" +
 	"operations\x18\x01 \x03(\v2\x1d.cacheservice.v1.KeyOperationR\n" +
-	"operations\"\x9e\x04\n" +
+	"operations\"\xf0\x03\n" +
+	"\vFlatRequest\x12\x1e\n" +
+	"\bbatch_id\x18\x01 \x01(\x06H\x00R\abatchId\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"timeout_ms\x18\x02 \x01(\aH\x01R\ttimeoutMs\x88\x01\x01\x12$\n" +
+	"\vdeadline_ms\x18\x03 \x01(\x06H\x02R\n" +
+	"deadlineMs\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"request_id\x18\x04 \x01(\x06H\x03R\trequestId\x88\x01\x01\x122\n" +
+	"\x04kind\x18\x05 \x01(\x0e2\x19.cacheservice.v1.FlatKindH\x04R\x04kind\x88\x01\x01\x12\x1a\n" +
+	"\x06ttl_ms\x18\x06 \x01(\x06H\x05R\x05ttlMs\x88\x01\x01\x12\x19\n" +
+	"\x05first\x18\a \x01(\x10H\x06R\x05first\x88\x01\x01\x12\x1b\n" +
+	"\x06second\x18\b \x01(\x10H\aR\x06second\x88\x01\x01\x12\x19\n" +
+	"\x05third\x18\t \x01(\x10H\bR\x05third\x88\x01\x01\x12\x15\n" +
+	"\x03key\x18\n" +
+	" \x01(\tH\tR\x03key\x88\x01\x01\x12\x19\n" +
+	"\x05value\x18\v \x01(\fH\n" +
+	"R\x05value\x88\x01\x01B\v\n" +
+	"\t_batch_idB\r\n" +
+	"\v_timeout_msB\x0e\n" +
+	"\f_deadline_msB\r\n" +
+	"\v_request_idB\a\n" +
+	"\x05_kindB\t\n" +
+	"\a_ttl_msB\b\n" +
+	"\x06_firstB\t\n" +
+	"\a_secondB\b\n" +
+	"\x06_thirdB\x06\n" +
+	"\x04_keyB\b\n" +
+	"\x06_value\"\x88\x03\n" +
+	"\fFlatResponse\x12\x1e\n" +
+	"\bbatch_id\x18\x01 \x01(\x06H\x00R\abatchId\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"ring_epoch\x18\x02 \x01(\x06H\x01R\tringEpoch\x88\x01\x01\x12\x1e\n" +
+	"\bclock_ms\x18\x03 \x01(\x06H\x02R\aclockMs\x88\x01\x01\x12\x1d\n" +
+	"\aoutcome\x18\x04 \x01(\aH\x03R\aoutcome\x88\x01\x01\x12\x1d\n" +
+	"\aversion\x18\x05 \x01(\x06H\x04R\aversion\x88\x01\x01\x12\x19\n" +
+	"\x05first\x18\x06 \x01(\x10H\x05R\x05first\x88\x01\x01\x12\x1b\n" +
+	"\x06second\x18\a \x01(\x10H\x06R\x06second\x88\x01\x01\x12\x19\n" +
+	"\x05third\x18\b \x01(\x10H\aR\x05third\x88\x01\x01\x12\x19\n" +
+	"\x05value\x18\t \x01(\fH\bR\x05value\x88\x01\x01B\v\n" +
+	"\t_batch_idB\r\n" +
+	"\v_ring_epochB\v\n" +
+	"\t_clock_msB\n" +
+	"\n" +
+	"\b_outcomeB\n" +
+	"\n" +
+	"\b_versionB\b\n" +
+	"\x06_firstB\t\n" +
+	"\a_secondB\b\n" +
+	"\x06_thirdB\b\n" +
+	"\x06_value\"\xd2\x04\n" +
 	"\x0fExchangeRequest\x12\x19\n" +
 	"\bbatch_id\x18\x01 \x01(\x04R\abatchId\x12\x1d\n" +
 	"\n" +
@@ -5770,7 +6206,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06delete\x18\x05 \x01(\v2\x1e.cacheservice.v1.DeleteColumnsH\x00R\x06delete\x12@\n" +
 	"\n" +
 	"operations\x18\t \x01(\v2\x1e.cacheservice.v1.KeyOperationsH\x00R\n" +
-	"operations\x124\n" +
+	"operations\x122\n" +
+	"\x04flat\x18\x0f \x01(\v2\x1c.cacheservice.v1.FlatRequestH\x00R\x04flat\x124\n" +
 	"\x04more\x18\x06 \x03(\v2 .cacheservice.v1.ExchangeRequestR\x04more\x12\"\n" +
 	"\ftraceparents\x18\b \x03(\tR\ftraceparents\x12\x1f\n" +
 	"\vdeadline_ms\x18\f \x01(\x04R\n" +
@@ -5835,7 +6272,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\aresults\x18\x01 \x03(\v2\x1a.cacheservice.v1.KeyResultR\aresults\"Q\n" +
 	"\rExchangeError\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12*\n" +
-	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\xa4\x04\n" +
+	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\xd9\x04\n" +
 	"\x10ExchangeResponse\x12\x19\n" +
 	"\bbatch_id\x18\x01 \x01(\x04R\abatchId\x12\x1d\n" +
 	"\n" +
@@ -5845,7 +6282,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06delete\x18\x05 \x01(\v2$.cacheservice.v1.DeleteResultColumnsH\x00R\x06delete\x12=\n" +
 	"\n" +
 	"operations\x18\t \x01(\v2\x1b.cacheservice.v1.KeyResultsH\x00R\n" +
-	"operations\x126\n" +
+	"operations\x123\n" +
+	"\x04flat\x18\x0f \x01(\v2\x1d.cacheservice.v1.FlatResponseH\x00R\x04flat\x126\n" +
 	"\x06errors\x18\x06 \x03(\v2\x1e.cacheservice.v1.ExchangeErrorR\x06errors\x12,\n" +
 	"\arefused\x18\a \x01(\v2\x12.google.rpc.StatusR\arefused\x12;\n" +
 	"\n" +
@@ -5994,7 +6432,21 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fTouchOutcome\x12\x1d\n" +
 	"\x19TOUCH_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15TOUCH_OUTCOME_TOUCHED\x10\x01\x12\x1b\n" +
-	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x022\xf8\n" +
+	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x02*\xb2\x02\n" +
+	"\bFlatKind\x12\x19\n" +
+	"\x15FLAT_KIND_UNSPECIFIED\x10\x00\x12\x11\n" +
+	"\rFLAT_KIND_GET\x10\x01\x12\x19\n" +
+	"\x15FLAT_KIND_GET_NEAREST\x10\x02\x12\x1a\n" +
+	"\x16FLAT_KIND_GET_OR_LEASE\x10\x03\x12\x11\n" +
+	"\rFLAT_KIND_SET\x10\x04\x12\x1b\n" +
+	"\x17FLAT_KIND_SET_IF_ABSENT\x10\x05\x12\x14\n" +
+	"\x10FLAT_KIND_DELETE\x10\x06\x12\x13\n" +
+	"\x0fFLAT_KIND_TOUCH\x10\a\x12\x17\n" +
+	"\x13FLAT_KIND_INCREMENT\x10\b\x12\x18\n" +
+	"\x14FLAT_KIND_RATE_LIMIT\x10\t\x12\x15\n" +
+	"\x11FLAT_KIND_KEY_RPC\x10\n" +
+	"\x12\x1c\n" +
+	"\x18FLAT_KIND_COLLECTION_RPC\x10\v2\xf8\n" +
 	"\n" +
 	"\fCacheService\x12@\n" +
 	"\x03Get\x12\x1b.cacheservice.v1.GetRequest\x1a\x1c.cacheservice.v1.GetResponse\x12@\n" +
@@ -6028,8 +6480,8 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 	return file_cacheservice_v1_cache_proto_rawDescData
 }
 
-var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
+var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(ReadPreference)(0),              // 0: cacheservice.v1.ReadPreference
 	(GetOutcome)(0),                  // 1: cacheservice.v1.GetOutcome
@@ -6038,187 +6490,193 @@ var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(ReleaseLeaseOutcome)(0),         // 4: cacheservice.v1.ReleaseLeaseOutcome
 	(DeleteOutcome)(0),               // 5: cacheservice.v1.DeleteOutcome
 	(TouchOutcome)(0),                // 6: cacheservice.v1.TouchOutcome
-	(*LeaseOptions)(nil),             // 7: cacheservice.v1.LeaseOptions
-	(*LoadFailure)(nil),              // 8: cacheservice.v1.LoadFailure
-	(*GetRequest)(nil),               // 9: cacheservice.v1.GetRequest
-	(*GetResponse)(nil),              // 10: cacheservice.v1.GetResponse
-	(*SetRequest)(nil),               // 11: cacheservice.v1.SetRequest
-	(*SetResponse)(nil),              // 12: cacheservice.v1.SetResponse
-	(*ReleaseLeaseRequest)(nil),      // 13: cacheservice.v1.ReleaseLeaseRequest
-	(*ReleaseLeaseResponse)(nil),     // 14: cacheservice.v1.ReleaseLeaseResponse
-	(*HeldLease)(nil),                // 15: cacheservice.v1.HeldLease
-	(*RenewLeasesRequest)(nil),       // 16: cacheservice.v1.RenewLeasesRequest
-	(*RenewLeasesResponse)(nil),      // 17: cacheservice.v1.RenewLeasesResponse
-	(*DeleteRequest)(nil),            // 18: cacheservice.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 19: cacheservice.v1.DeleteResponse
-	(*TouchRequest)(nil),             // 20: cacheservice.v1.TouchRequest
-	(*TouchResponse)(nil),            // 21: cacheservice.v1.TouchResponse
-	(*IncrementRequest)(nil),         // 22: cacheservice.v1.IncrementRequest
-	(*IncrementResponse)(nil),        // 23: cacheservice.v1.IncrementResponse
-	(*RateLimitRequest)(nil),         // 24: cacheservice.v1.RateLimitRequest
-	(*RateLimitResponse)(nil),        // 25: cacheservice.v1.RateLimitResponse
-	(*BatchGetRequest)(nil),          // 26: cacheservice.v1.BatchGetRequest
-	(*GetResult)(nil),                // 27: cacheservice.v1.GetResult
-	(*BatchGetResponse)(nil),         // 28: cacheservice.v1.BatchGetResponse
-	(*BatchSetRequest)(nil),          // 29: cacheservice.v1.BatchSetRequest
-	(*SetResult)(nil),                // 30: cacheservice.v1.SetResult
-	(*BatchSetResponse)(nil),         // 31: cacheservice.v1.BatchSetResponse
-	(*BatchDeleteRequest)(nil),       // 32: cacheservice.v1.BatchDeleteRequest
-	(*DeleteResult)(nil),             // 33: cacheservice.v1.DeleteResult
-	(*BatchDeleteResponse)(nil),      // 34: cacheservice.v1.BatchDeleteResponse
-	(*GetColumns)(nil),               // 35: cacheservice.v1.GetColumns
-	(*SetColumns)(nil),               // 36: cacheservice.v1.SetColumns
-	(*CompressedValues)(nil),         // 37: cacheservice.v1.CompressedValues
-	(*DeleteColumns)(nil),            // 38: cacheservice.v1.DeleteColumns
-	(*KeyOperation)(nil),             // 39: cacheservice.v1.KeyOperation
-	(*KeyOperations)(nil),            // 40: cacheservice.v1.KeyOperations
-	(*ExchangeRequest)(nil),          // 41: cacheservice.v1.ExchangeRequest
-	(*GetResultColumns)(nil),         // 42: cacheservice.v1.GetResultColumns
-	(*Dictionary)(nil),               // 43: cacheservice.v1.Dictionary
-	(*LeaseAt)(nil),                  // 44: cacheservice.v1.LeaseAt
-	(*LoadFailureAt)(nil),            // 45: cacheservice.v1.LoadFailureAt
-	(*SetResultColumns)(nil),         // 46: cacheservice.v1.SetResultColumns
-	(*DeleteResultColumns)(nil),      // 47: cacheservice.v1.DeleteResultColumns
-	(*KeyResult)(nil),                // 48: cacheservice.v1.KeyResult
-	(*KeyResults)(nil),               // 49: cacheservice.v1.KeyResults
-	(*ExchangeError)(nil),            // 50: cacheservice.v1.ExchangeError
-	(*ExchangeResponse)(nil),         // 51: cacheservice.v1.ExchangeResponse
-	(*WatchRequest)(nil),             // 52: cacheservice.v1.WatchRequest
-	(*Invalidation)(nil),             // 53: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 54: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 55: cacheservice.v1.Gap
-	(*WatchResponse)(nil),            // 56: cacheservice.v1.WatchResponse
-	(*InvalidateTagRequest)(nil),     // 57: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 58: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 59: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 60: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 61: cacheservice.v1.ScanRequest
-	(*EntryInfo)(nil),                // 62: cacheservice.v1.EntryInfo
-	(*ScanResponse)(nil),             // 63: cacheservice.v1.ScanResponse
-	(*ExportRequest)(nil),            // 64: cacheservice.v1.ExportRequest
-	(*ExportColumn)(nil),             // 65: cacheservice.v1.ExportColumn
-	(*ExportResponse)(nil),           // 66: cacheservice.v1.ExportResponse
-	nil,                              // 67: cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	(*Attempt)(nil),                  // 68: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 69: google.rpc.Status
-	(*CollectionOperation)(nil),      // 70: cacheservice.v1.CollectionOperation
-	(*CollectionResult)(nil),         // 71: cacheservice.v1.CollectionResult
+	(FlatKind)(0),                    // 7: cacheservice.v1.FlatKind
+	(*LeaseOptions)(nil),             // 8: cacheservice.v1.LeaseOptions
+	(*LoadFailure)(nil),              // 9: cacheservice.v1.LoadFailure
+	(*GetRequest)(nil),               // 10: cacheservice.v1.GetRequest
+	(*GetResponse)(nil),              // 11: cacheservice.v1.GetResponse
+	(*SetRequest)(nil),               // 12: cacheservice.v1.SetRequest
+	(*SetResponse)(nil),              // 13: cacheservice.v1.SetResponse
+	(*ReleaseLeaseRequest)(nil),      // 14: cacheservice.v1.ReleaseLeaseRequest
+	(*ReleaseLeaseResponse)(nil),     // 15: cacheservice.v1.ReleaseLeaseResponse
+	(*HeldLease)(nil),                // 16: cacheservice.v1.HeldLease
+	(*RenewLeasesRequest)(nil),       // 17: cacheservice.v1.RenewLeasesRequest
+	(*RenewLeasesResponse)(nil),      // 18: cacheservice.v1.RenewLeasesResponse
+	(*DeleteRequest)(nil),            // 19: cacheservice.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 20: cacheservice.v1.DeleteResponse
+	(*TouchRequest)(nil),             // 21: cacheservice.v1.TouchRequest
+	(*TouchResponse)(nil),            // 22: cacheservice.v1.TouchResponse
+	(*IncrementRequest)(nil),         // 23: cacheservice.v1.IncrementRequest
+	(*IncrementResponse)(nil),        // 24: cacheservice.v1.IncrementResponse
+	(*RateLimitRequest)(nil),         // 25: cacheservice.v1.RateLimitRequest
+	(*RateLimitResponse)(nil),        // 26: cacheservice.v1.RateLimitResponse
+	(*BatchGetRequest)(nil),          // 27: cacheservice.v1.BatchGetRequest
+	(*GetResult)(nil),                // 28: cacheservice.v1.GetResult
+	(*BatchGetResponse)(nil),         // 29: cacheservice.v1.BatchGetResponse
+	(*BatchSetRequest)(nil),          // 30: cacheservice.v1.BatchSetRequest
+	(*SetResult)(nil),                // 31: cacheservice.v1.SetResult
+	(*BatchSetResponse)(nil),         // 32: cacheservice.v1.BatchSetResponse
+	(*BatchDeleteRequest)(nil),       // 33: cacheservice.v1.BatchDeleteRequest
+	(*DeleteResult)(nil),             // 34: cacheservice.v1.DeleteResult
+	(*BatchDeleteResponse)(nil),      // 35: cacheservice.v1.BatchDeleteResponse
+	(*GetColumns)(nil),               // 36: cacheservice.v1.GetColumns
+	(*SetColumns)(nil),               // 37: cacheservice.v1.SetColumns
+	(*CompressedValues)(nil),         // 38: cacheservice.v1.CompressedValues
+	(*DeleteColumns)(nil),            // 39: cacheservice.v1.DeleteColumns
+	(*KeyOperation)(nil),             // 40: cacheservice.v1.KeyOperation
+	(*KeyOperations)(nil),            // 41: cacheservice.v1.KeyOperations
+	(*FlatRequest)(nil),              // 42: cacheservice.v1.FlatRequest
+	(*FlatResponse)(nil),             // 43: cacheservice.v1.FlatResponse
+	(*ExchangeRequest)(nil),          // 44: cacheservice.v1.ExchangeRequest
+	(*GetResultColumns)(nil),         // 45: cacheservice.v1.GetResultColumns
+	(*Dictionary)(nil),               // 46: cacheservice.v1.Dictionary
+	(*LeaseAt)(nil),                  // 47: cacheservice.v1.LeaseAt
+	(*LoadFailureAt)(nil),            // 48: cacheservice.v1.LoadFailureAt
+	(*SetResultColumns)(nil),         // 49: cacheservice.v1.SetResultColumns
+	(*DeleteResultColumns)(nil),      // 50: cacheservice.v1.DeleteResultColumns
+	(*KeyResult)(nil),                // 51: cacheservice.v1.KeyResult
+	(*KeyResults)(nil),               // 52: cacheservice.v1.KeyResults
+	(*ExchangeError)(nil),            // 53: cacheservice.v1.ExchangeError
+	(*ExchangeResponse)(nil),         // 54: cacheservice.v1.ExchangeResponse
+	(*WatchRequest)(nil),             // 55: cacheservice.v1.WatchRequest
+	(*Invalidation)(nil),             // 56: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 57: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 58: cacheservice.v1.Gap
+	(*WatchResponse)(nil),            // 59: cacheservice.v1.WatchResponse
+	(*InvalidateTagRequest)(nil),     // 60: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 61: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 62: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 63: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 64: cacheservice.v1.ScanRequest
+	(*EntryInfo)(nil),                // 65: cacheservice.v1.EntryInfo
+	(*ScanResponse)(nil),             // 66: cacheservice.v1.ScanResponse
+	(*ExportRequest)(nil),            // 67: cacheservice.v1.ExportRequest
+	(*ExportColumn)(nil),             // 68: cacheservice.v1.ExportColumn
+	(*ExportResponse)(nil),           // 69: cacheservice.v1.ExportResponse
+	nil,                              // 70: cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	(*Attempt)(nil),                  // 71: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 72: google.rpc.Status
+	(*CollectionOperation)(nil),      // 73: cacheservice.v1.CollectionOperation
+	(*CollectionResult)(nil),         // 74: cacheservice.v1.CollectionResult
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
-	7,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
+	8,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
 	0,  // 1: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	1,  // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	8,  // 3: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
-	68, // 4: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	9,  // 3: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
+	71, // 4: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
 	2,  // 5: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
 	3,  // 6: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
 	4,  // 7: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	10, // 8: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
-	15, // 9: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
-	68, // 10: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	11, // 8: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
+	16, // 9: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
+	71, // 10: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
 	5,  // 11: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	68, // 12: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	71, // 12: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
 	6,  // 13: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	68, // 14: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	68, // 15: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	71, // 14: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	71, // 15: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
 	0,  // 16: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	7,  // 17: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	10, // 18: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	69, // 19: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
-	27, // 20: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
-	11, // 21: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
-	12, // 22: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	69, // 23: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
-	30, // 24: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
-	19, // 25: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	69, // 26: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
-	33, // 27: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
+	8,  // 17: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
+	11, // 18: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
+	72, // 19: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	28, // 20: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
+	12, // 21: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
+	13, // 22: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
+	72, // 23: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	31, // 24: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
+	20, // 25: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
+	72, // 26: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	34, // 27: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
 	0,  // 28: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	7,  // 29: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
-	43, // 30: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
-	9,  // 31: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
-	11, // 32: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
-	18, // 33: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
-	20, // 34: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	22, // 35: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	13, // 36: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
-	15, // 37: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
-	70, // 38: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
-	24, // 39: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	39, // 40: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
-	35, // 41: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
-	36, // 42: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
-	38, // 43: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
-	40, // 44: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
-	41, // 45: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
-	68, // 46: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	1,  // 47: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	44, // 48: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
-	45, // 49: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
-	8,  // 50: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
-	5,  // 51: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	10, // 52: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
-	12, // 53: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
-	19, // 54: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	21, // 55: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	23, // 56: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	14, // 57: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
-	71, // 58: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
-	25, // 59: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	48, // 60: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
-	69, // 61: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
-	42, // 62: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
-	46, // 63: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
-	47, // 64: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
-	49, // 65: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
-	50, // 66: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
-	69, // 67: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	43, // 68: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
-	53, // 69: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	54, // 70: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	55, // 71: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	67, // 72: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	62, // 73: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	65, // 74: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
-	9,  // 75: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	11, // 76: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	18, // 77: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	20, // 78: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	22, // 79: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	24, // 80: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	26, // 81: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	29, // 82: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	32, // 83: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	41, // 84: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	13, // 85: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	16, // 86: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	52, // 87: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	57, // 88: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	59, // 89: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	61, // 90: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	64, // 91: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
-	10, // 92: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	12, // 93: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	19, // 94: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	21, // 95: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	23, // 96: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	25, // 97: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	28, // 98: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	31, // 99: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	34, // 100: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	51, // 101: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	14, // 102: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	17, // 103: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	56, // 104: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	58, // 105: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	60, // 106: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	63, // 107: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	66, // 108: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
-	92, // [92:109] is the sub-list for method output_type
-	75, // [75:92] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	8,  // 29: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
+	46, // 30: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
+	10, // 31: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
+	12, // 32: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
+	19, // 33: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
+	21, // 34: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	23, // 35: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	14, // 36: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
+	16, // 37: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
+	73, // 38: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
+	25, // 39: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	40, // 40: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
+	7,  // 41: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
+	36, // 42: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
+	37, // 43: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
+	39, // 44: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
+	41, // 45: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
+	42, // 46: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
+	44, // 47: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
+	71, // 48: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	1,  // 49: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	47, // 50: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
+	48, // 51: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
+	9,  // 52: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
+	5,  // 53: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	11, // 54: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
+	13, // 55: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
+	20, // 56: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	22, // 57: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	24, // 58: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	15, // 59: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
+	74, // 60: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
+	26, // 61: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	51, // 62: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
+	72, // 63: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
+	45, // 64: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
+	49, // 65: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
+	50, // 66: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
+	52, // 67: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
+	43, // 68: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
+	53, // 69: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
+	72, // 70: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	46, // 71: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
+	56, // 72: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	57, // 73: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	58, // 74: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	70, // 75: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	65, // 76: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	68, // 77: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
+	10, // 78: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	12, // 79: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	19, // 80: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	21, // 81: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	23, // 82: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	25, // 83: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	27, // 84: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	30, // 85: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	33, // 86: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	44, // 87: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
+	14, // 88: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	17, // 89: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
+	55, // 90: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	60, // 91: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	62, // 92: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	64, // 93: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	67, // 94: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
+	11, // 95: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	13, // 96: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	20, // 97: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	22, // 98: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	24, // 99: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	26, // 100: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	29, // 101: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	32, // 102: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	35, // 103: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	54, // 104: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
+	15, // 105: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	18, // 106: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
+	59, // 107: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	61, // 108: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	63, // 109: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	66, // 110: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	69, // 111: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
+	95, // [95:112] is the sub-list for method output_type
+	78, // [78:95] is the sub-list for method input_type
+	78, // [78:78] is the sub-list for extension type_name
+	78, // [78:78] is the sub-list for extension extendee
+	0,  // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -6260,13 +6718,16 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyOperation_Collection)(nil),
 		(*KeyOperation_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[34].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[34].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[35].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[36].OneofWrappers = []any{
 		(*ExchangeRequest_Get)(nil),
 		(*ExchangeRequest_Set)(nil),
 		(*ExchangeRequest_Delete)(nil),
 		(*ExchangeRequest_Operations)(nil),
+		(*ExchangeRequest_Flat)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[41].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[43].OneofWrappers = []any{
 		(*KeyResult_Get)(nil),
 		(*KeyResult_Set)(nil),
 		(*KeyResult_Delete)(nil),
@@ -6277,30 +6738,31 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyResult_Collection)(nil),
 		(*KeyResult_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[44].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[46].OneofWrappers = []any{
 		(*ExchangeResponse_Get)(nil),
 		(*ExchangeResponse_Set)(nil),
 		(*ExchangeResponse_Delete)(nil),
 		(*ExchangeResponse_Operations)(nil),
+		(*ExchangeResponse_Flat)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[46].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[48].OneofWrappers = []any{
 		(*Invalidation_Key)(nil),
 		(*Invalidation_Prefix)(nil),
 		(*Invalidation_Tag)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[49].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[51].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[55].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[57].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
-			NumEnums:      7,
-			NumMessages:   61,
+			NumEnums:      8,
+			NumMessages:   63,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -15,6 +15,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2
 from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceServicer
+from tests.unit.wire.flat_model import as_batch
 
 Answer = pb.ExchangeResponse | list[pb.ExchangeResponse] | CacheServiceError | None
 Script = Callable[[pb.ExchangeRequest], Answer]
@@ -40,7 +41,8 @@ class ScriptedNode(CacheServiceServicer):
         await context.send_initial_metadata([(CLOCK_HEADER, str(clock_ms()))])
         self.streams += 1
         try:
-            async for request in requests:
+            async for sent in requests:
+                request = as_batch(sent.flat) if sent.HasField("flat") else sent
                 operations = request.operations.operations
                 if operations and all(operation.HasField("release") for operation in operations):
                     await context.write(self._release(request))

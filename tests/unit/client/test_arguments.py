@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, JsonCodec, SyncClient
+from cacheservice.client.batching.batch import Operation
 from cacheservice.errors import InvalidArgument
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import flat
 
 
 @pytest.mark.parametrize("ttl", [timedelta(minutes=1), 60, 60.0, Decimal(60)])
@@ -106,16 +108,16 @@ OPTIONS: dict[str, Any] = {
 @pytest.mark.parametrize("name", OPTIONS)
 async def test_no_option_of_a_write_gets_lost_in_a_batch(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The columns of plain writes have no such fields."""
-    sent: list[pb.SetRequest] = []
+    sent = pb.KeyOperation()
 
-    async def send(_: Client, operation: pb.KeyOperation, size: int) -> None:
-        assert size == 1
-        sent.append(operation.set)
+    async def send(_: Client, operation: Operation) -> None:
+        assert operation.kind != flat.SET
+        operation.fill(sent)
 
-    monkeypatch.setattr(Client, "_set", send)
+    monkeypatch.setattr(Client, "_perform", send)
     async with Client("127.0.0.1:1") as cache:
         await cache.set("a", b"1", **{name: OPTIONS[name]})
-    assert getattr(sent[0], name)
+    assert getattr(sent.set, name)
 
 
 async def nothing(*_: object) -> None:

@@ -266,7 +266,7 @@ async def test_nobody_there(connect: Connect) -> None:
 
 @pytest.fixture
 def unary_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sends single operations as unary calls, like those with large values. test_once.py covers batches."""
+    """Sends lookups and writes with options as unary calls, like those with large values."""
     monkeypatch.setattr("cacheservice.client.commands.MAX_ON_STREAM", -1)
 
 
@@ -280,7 +280,7 @@ class Silent(CacheServiceServicer):
         await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "silence")
         raise AssertionError
 
-    async def Increment(self, request: pb.IncrementRequest, context: Any) -> pb.IncrementResponse:  # noqa: N802
+    async def Set(self, request: pb.SetRequest, context: Any) -> pb.SetResponse:  # noqa: N802
         self.calls += 1
         await context.abort(grpc.StatusCode.UNAVAILABLE, "silence")
         raise AssertionError
@@ -309,10 +309,10 @@ async def test_a_write_that_may_have_been_done_is_retried_until_the_client_close
         with pytest.raises(DeadlineExceeded):
             await cache.lookup("c")
         assert servicer.calls == 1
-        counting = asyncio.create_task(cache.incr("c"))
+        replacing = asyncio.create_task(cache.set("c", b"1", if_version=1))
         await until(lambda: servicer.calls > 3)
     with pytest.raises(OutcomeUnknown):
-        await counting
+        await replacing
 
 
 @pytest.mark.usefixtures("unary_calls")

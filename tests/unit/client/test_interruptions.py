@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice import Client, SyncClient, TopicMessage
 from cacheservice.client.sync.background import ThreadCall
-from cacheservice.client.sync.commands import BlockingRouter
+from cacheservice.client.sync.commands import BlockingCommands
 from cacheservice.errors import DeadlineExceeded, InvalidArgument
 from tests.unit.client.conftest import Connect
 
@@ -35,7 +35,7 @@ def interrupted(*, after_the_answer: bool) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ThreadCall, "result", interrupting(ThreadCall.result))
-        patch.setattr(BlockingRouter, "run", interrupting(BlockingRouter.run))
+        patch.setattr(BlockingCommands, "_run_shielded", interrupting(BlockingCommands._run_shielded))
         with pytest.raises(Alarm):
             yield
 

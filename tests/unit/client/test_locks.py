@@ -47,8 +47,8 @@ class Network:
             raise fault("no response")
         return result
 
-    async def _set(self, operation: pb.KeyOperation, size: int, *, is_renewal: bool) -> SetResult:
-        result = await self._call(decode.set_(operation.set, decode.Bounds(size, 1)))
+    async def _set(self, request: pb.SetRequest, size: int, *, is_renewal: bool) -> SetResult:
+        result = await self._call(decode.set_(request, decode.Bounds(size, 1)))
         return SetResult(result.stored, result.version, 1)
 
     async def _version_with(self, key: str, value: bytes) -> int:

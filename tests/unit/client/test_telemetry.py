@@ -150,7 +150,7 @@ async def test_an_error_is_named_and_its_message_kept_out(application: Applicati
     with pytest.raises(NotACounter):
         await cache.incr("secret")
     with pytest.raises(TypeError):
-        await cache.set("secret", 1)  # type: ignore[arg-type]
+        await cache.set_many({"secret": 1})  # type: ignore[dict-item]
     with pytest.raises(InvalidArgument):
         await cache.get_many(["secret", ""])
     failed = application.spans()[1:]
@@ -163,7 +163,7 @@ async def test_an_error_is_named_and_its_message_kept_out(application: Applicati
     assert durations == {
         ("set", None): 1,
         ("incr", "NOT_A_COUNTER"): 1,
-        ("set", "TypeError"): 1,
+        ("set_many", "TypeError"): 1,
         ("get_many", "INVALID_ARGUMENT"): 1,
     }
 

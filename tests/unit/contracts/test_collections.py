@@ -15,7 +15,7 @@ from uuid import UUID
 import pytest
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.client.commands import MAX_ON_STREAM
+from cacheservice.client.batching.operations import MAX_ON_STREAM
 from cacheservice.errors import (
     CollectionTooLarge,
     CounterOverflow,

@@ -176,19 +176,20 @@ async def test_the_last_element_is_sent_again_although_the_list_is_gone(lossy: L
 
 
 @pytest.mark.parametrize("lossy", ["Client"], indirect=True)
-@pytest.mark.parametrize("max_on_stream", [1_000, -1], ids=["batched", "unary"])
+@pytest.mark.parametrize("max_on_stream", [1_000, 0], ids=["batched", "unary"])
 async def test_counters_and_conditions_get_their_original_results(
     lossy: Lossy, monkeypatch: pytest.MonkeyPatch, max_on_stream: int
 ) -> None:
     async with Client(lossy.targets[0], timeout=20, routing="proxy") as cache:
-        await cache.get("n")
-        monkeypatch.setattr("cacheservice.client.commands.MAX_ON_STREAM", max_on_stream)
         await cache.incr("n")
+        monkeypatch.setattr("cacheservice.client.commands.MAX_ON_STREAM", max_on_stream)
+        await cache.set("connected", b"yes", tags=["t"])
 
         async def is_done() -> bool:
             return await lossy.there.get_many(["n", "lock"]) == {"n": b"3", "lock": b"mine"}
 
-        calls = asyncio.gather(cache.incr("n"), cache.incr("n"), cache.set("lock", b"mine", if_absent=True))
+        lock = cache.set("lock", b"mine", if_absent=True, tags=["t"])
+        calls = asyncio.gather(cache.incr("n"), cache.incr("n"), lock)
         second, third, locked = await lossy.losing_the_answer(calls, is_done)
         assert ({second, third}, locked.stored) == ({2, 3}, True)
         assert await is_done()

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, Outcome, SyncClient
-from cacheservice.client.commands import MAX_ON_STREAM
+from cacheservice.client.batching.operations import MAX_ON_STREAM
 from cacheservice.errors import CounterOverflow, InvalidArgument, NotACounter
 from tests.steady_time import SteadyTime
 from tests.unit.server.serving import address_of, settled, started

@@ -14,7 +14,7 @@ from google.rpc.code_pb2 import DEADLINE_EXCEEDED, UNAVAILABLE
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.abandoned import AbandonedCall
-from cacheservice.client.commands import MAX_ON_STREAM
+from cacheservice.client.batching.operations import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, Unavailable, WrongKind
 from cacheservice.node.shard.completions import PINNED_MS
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector

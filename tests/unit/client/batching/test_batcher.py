@@ -26,6 +26,7 @@ from cacheservice.client.batching.batch import (
 )
 from cacheservice.client.batching.batcher import MIN_BATCH_KEYS, Batcher
 from cacheservice.client.batching.callers import Future, MultiKeyCaller, SingleKeyCallers
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.errors import InvalidArgument, NoOwnerReachable
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.v1 import cache_pb2 as pb
@@ -81,10 +82,10 @@ class NaiveNode:
                 return pb.KeyResult(increment=pb.IncrementResponse(value=len(self.values[key])))
 
 
-OPERATIONS: dict[str, tuple[type[OperationBatch], Callable[[str], pb.KeyOperation]]] = {
-    "lookup": (LookupBatch, lambda key: pb.KeyOperation(get=pb.GetRequest(key=key))),
-    "touch": (OperationBatch, lambda key: pb.KeyOperation(touch=pb.TouchRequest(key=key))),
-    "incr": (NonIdempotentBatch, lambda key: pb.KeyOperation(increment=pb.IncrementRequest(key=key))),
+OPERATIONS: dict[str, Callable[[str], RpcOperation]] = {
+    "lookup": lambda key: RpcOperation(LookupBatch, key, pb.GetRequest(key=key)),
+    "touch": lambda key: RpcOperation(OperationBatch, key, pb.TouchRequest(key=key)),
+    "incr": lambda key: RpcOperation(NonIdempotentBatch, key, pb.IncrementRequest(key=key)),
 }
 
 steps = st.lists(
@@ -118,9 +119,10 @@ async def test_operations_on_one_key_are_done_in_their_order(
             case "remove":
                 expected.append((waiting.remove(key), model.values.pop(key, None) is not None))
             case "lookup" | "touch" | "incr":
-                kind, operation = OPERATIONS[step][0], OPERATIONS[step][1](key)
-                [(_, response)] = model.do_one(operation).ListFields()
-                expected.append((waiting.execute(kind, key, operation, 0), response))
+                operation, message = OPERATIONS[step](key), pb.KeyOperation()
+                operation.fill(message)
+                [(_, response)] = model.do_one(message).ListFields()
+                expected.append((waiting.execute(operation), response))
             case "take":
                 for batch in waiting.take(single_key=True, multi_key=False, in_flight=in_flight):
                     node.do(batch)
@@ -165,8 +167,7 @@ async def test_a_part_of_reads_asks_for_the_same(kind: type[ReadBatch]) -> None:
 async def test_kinds_are_batches_of_their_own_and_leave_together() -> None:
     waiting = pending()
     for name, key in (("lookup", "a"), ("touch", "e"), ("incr", "f")):
-        kind, new = OPERATIONS[name]
-        waiting.execute(kind, key, new(key), 0)
+        waiting.execute(OPERATIONS[name](key))
     waiting.remove("a")
     waiting.write("b", b"", 0, 0)
     waiting.read_leased("d")

@@ -14,7 +14,6 @@ from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.load import CachingOptions, Load
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.errors import Overloaded
-from cacheservice.v1 import cache_pb2 as pb
 from tests.waiting import until
 
 
@@ -27,15 +26,14 @@ class BusyNode:
 
     async def execute(self, *arguments: Any) -> Any:
         """See backend.Execute."""
-        _, _, operation, _, longer = arguments
+        operation, longer = arguments
         if not longer:
             raise Overloaded("busy")
         if self.refusals:
             self.refusals -= 1
             raise Overloaded("still busy")
-        kind = operation.WhichOneof("operation")
-        self.requests.append(getattr(operation, kind))
-        return pb.SetResponse() if kind == "set" else pb.ReleaseLeaseResponse()
+        self.requests.append(operation.request)
+        return operation.rpc.parse_response(b"")
 
 
 async def never(*_: object) -> Any:

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from cacheservice.client import Client
-from cacheservice.client.commands import MAX_ON_STREAM
+from cacheservice.client.batching.operations import MAX_ON_STREAM
 from cacheservice.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from cacheservice.client import Client, JsonCodec, NearCache, SetResult
-from cacheservice.client.commands import MAX_ON_STREAM
+from cacheservice.client.batching.operations import MAX_ON_STREAM
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,

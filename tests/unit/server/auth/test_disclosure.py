@@ -27,6 +27,7 @@ from cacheservice.server.codecs import collections as codec
 from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
+from cacheservice.wire import flat
 from cacheservice.wire.status import from_status
 from tests.certificates import NAME
 from tests.grpcio import open_channel
@@ -67,6 +68,12 @@ class Probe(NamedTuple):
     """The right to invalidate counts as one to write."""
 
 
+def flat_probe(kind: int, needs: set[str], **fields: Any) -> Probe:
+    """Sets every field, so that the node reads the request without protobuf."""
+    zeros = {field.name: field.default_value for field in pb.FlatRequest.DESCRIPTOR.fields}
+    return Probe(EXCHANGE, {"flat": {**zeros, "kind": kind, **K, **fields}}, needs)
+
+
 CALLS = [
     Probe("CacheService/Get", K, READ),
     Probe("CacheService/Get", {**K, "lease": {}}, BOTH),
@@ -90,6 +97,15 @@ CALLS = [
     Probe(EXCHANGE, {"set": {"keys": [KEY], "values": [b""]}}, WRITE),
     Probe(EXCHANGE, {"delete": {"keys": [KEY]}}, WRITE),
     Probe(EXCHANGE, {"operations": {"operations": [{"renew": LEASE}]}}, BOTH),
+    flat_probe(flat.GET, READ),
+    flat_probe(flat.GET_NEAREST, READ),
+    flat_probe(flat.GET_OR_LEASE, BOTH),
+    flat_probe(flat.SET, WRITE),
+    flat_probe(flat.SET_IF_ABSENT, WRITE),
+    flat_probe(flat.DELETE, WRITE),
+    flat_probe(flat.TOUCH, WRITE),
+    flat_probe(flat.INCREMENT, BOTH),
+    flat_probe(flat.RATE_LIMIT, BOTH, first=9, second=9, third=1, ttl_ms=86_400_000),
     Probe("CacheService/ReleaseLease", LEASE, BOTH),
     Probe("CacheService/RenewLeases", {"leases": [LEASE]}, BOTH),
     Probe("CacheService/Watch", {}, READ),
@@ -122,8 +138,13 @@ CALLS = [
 
 
 def in_batches(probe: Probe) -> Iterator[Probe]:
-    """Yields the same request as an operation of an Exchange batch, if it can be one."""
+    """Yields the same request as an operation of an Exchange batch and as a flat one, if it can be one."""
     request_type = METHODS[probe.rpc].input_type
+    if (rpc := flat.RPC_BY_REQUEST.get(GetMessageClass(request_type))) is not None:
+        value = rpc.request_type(**probe.fields).SerializeToString()
+        yield flat_probe(
+            rpc.kind, probe.needs, key=probe.fields.get("key", KEY), first=rpc.number, value=value
+        )
     for holder in (pb.KeyOperation.DESCRIPTOR, typed.CollectionOperation.DESCRIPTOR):
         for field in holder.fields:
             if field.message_type == request_type:
@@ -179,6 +200,13 @@ class Callers:
             return {"reason": found.reason, "message": found.message, **found.metadata}
         finally:
             call.cancel()
+        if (
+            method.name == "Exchange"
+            and response.HasField("flat")
+            and (sent := probe.fields["flat"])["value"]
+        ):
+            rpcs = flat.KEY_RPCS if sent["kind"] == flat.KEY_RPC else flat.COLLECTION_RPCS
+            response = rpcs[sent["first"]].parse_response(response.flat.value)
         return MessageToDict(response, preserving_proto_field_name=True)
 
     def plant(self, secret: ops.Operation | None) -> int:
@@ -231,6 +259,7 @@ def test_every_rpc_and_every_operation_is_classified() -> None:
     batches = [probe.fields for probe in PROBES if probe.rpc == EXCHANGE]
     kinds = pb.ExchangeRequest.DESCRIPTOR.oneofs_by_name["batch"].fields
     assert {kind for batch in batches for kind in batch} == {field.name for field in kinds}
+    assert {batch["flat"]["kind"] for batch in batches if "flat" in batch} == set(pb.FlatKind.values()) - {0}
     operations = [batch["operations"]["operations"][0] for batch in batches if "operations" in batch]
     assert {kind for each in operations for kind in each} == set(pb.KeyOperation.DESCRIPTOR.fields_by_name)
     of_collections = {kind for each in operations for kind in each.get("collection", ())}

@@ -76,6 +76,22 @@ export enum TouchOutcome {
   UNRECOGNIZED = -1,
 }
 
+export enum FlatKind {
+  UNSPECIFIED = 0,
+  GET = 1,
+  GET_NEAREST = 2,
+  GET_OR_LEASE = 3,
+  SET = 4,
+  SET_IF_ABSENT = 5,
+  DELETE = 6,
+  TOUCH = 7,
+  INCREMENT = 8,
+  RATE_LIMIT = 9,
+  KEY_RPC = 10,
+  COLLECTION_RPC = 11,
+  UNRECOGNIZED = -1,
+}
+
 export interface LeaseOptions {
   waitMs: number;
   sparesOrigin: boolean;
@@ -307,6 +323,32 @@ export interface KeyOperations {
   operations: KeyOperation[];
 }
 
+export interface FlatRequest {
+  batchId?: bigint | undefined;
+  timeoutMs?: number | undefined;
+  deadlineMs?: bigint | undefined;
+  requestId?: bigint | undefined;
+  kind?: FlatKind | undefined;
+  ttlMs?: bigint | undefined;
+  first?: bigint | undefined;
+  second?: bigint | undefined;
+  third?: bigint | undefined;
+  key?: string | undefined;
+  value?: Buffer | undefined;
+}
+
+export interface FlatResponse {
+  batchId?: bigint | undefined;
+  ringEpoch?: bigint | undefined;
+  clockMs?: bigint | undefined;
+  outcome?: number | undefined;
+  version?: bigint | undefined;
+  first?: bigint | undefined;
+  second?: bigint | undefined;
+  third?: bigint | undefined;
+  value?: Buffer | undefined;
+}
+
 export interface ExchangeRequest {
   batchId: bigint;
   timeoutMs: number;
@@ -314,6 +356,7 @@ export interface ExchangeRequest {
   set?: SetColumns | undefined;
   delete?: DeleteColumns | undefined;
   operations?: KeyOperations | undefined;
+  flat?: FlatRequest | undefined;
   more: ExchangeRequest[];
   traceparents: string[];
   deadlineMs: bigint;
@@ -392,6 +435,7 @@ export interface ExchangeResponse {
   set?: SetResultColumns | undefined;
   delete?: DeleteResultColumns | undefined;
   operations?: KeyResults | undefined;
+  flat?: FlatResponse | undefined;
   errors: ExchangeError[];
   refused: Status | undefined;
   dictionary: Dictionary | undefined;
@@ -3752,6 +3796,402 @@ export const KeyOperations: MessageFns<KeyOperations> = {
   },
 };
 
+function createBaseFlatRequest(): FlatRequest {
+  return {
+    batchId: undefined,
+    timeoutMs: undefined,
+    deadlineMs: undefined,
+    requestId: undefined,
+    kind: undefined,
+    ttlMs: undefined,
+    first: undefined,
+    second: undefined,
+    third: undefined,
+    key: undefined,
+    value: undefined,
+  };
+}
+
+export const FlatRequest: MessageFns<FlatRequest> = {
+  encode(message: FlatRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.batchId !== undefined) {
+      if (BigInt.asUintN(64, message.batchId) !== message.batchId) {
+        throw new globalThis.Error("value provided for field message.batchId of type fixed64 too large");
+      }
+      writer.uint32(9).fixed64(message.batchId);
+    }
+    if (message.timeoutMs !== undefined) {
+      writer.uint32(21).fixed32(message.timeoutMs);
+    }
+    if (message.deadlineMs !== undefined) {
+      if (BigInt.asUintN(64, message.deadlineMs) !== message.deadlineMs) {
+        throw new globalThis.Error("value provided for field message.deadlineMs of type fixed64 too large");
+      }
+      writer.uint32(25).fixed64(message.deadlineMs);
+    }
+    if (message.requestId !== undefined) {
+      if (BigInt.asUintN(64, message.requestId) !== message.requestId) {
+        throw new globalThis.Error("value provided for field message.requestId of type fixed64 too large");
+      }
+      writer.uint32(33).fixed64(message.requestId);
+    }
+    if (message.kind !== undefined) {
+      writer.uint32(40).int32(message.kind);
+    }
+    if (message.ttlMs !== undefined) {
+      if (BigInt.asUintN(64, message.ttlMs) !== message.ttlMs) {
+        throw new globalThis.Error("value provided for field message.ttlMs of type fixed64 too large");
+      }
+      writer.uint32(49).fixed64(message.ttlMs);
+    }
+    if (message.first !== undefined) {
+      if (BigInt.asIntN(64, message.first) !== message.first) {
+        throw new globalThis.Error("value provided for field message.first of type sfixed64 too large");
+      }
+      writer.uint32(57).sfixed64(message.first);
+    }
+    if (message.second !== undefined) {
+      if (BigInt.asIntN(64, message.second) !== message.second) {
+        throw new globalThis.Error("value provided for field message.second of type sfixed64 too large");
+      }
+      writer.uint32(65).sfixed64(message.second);
+    }
+    if (message.third !== undefined) {
+      if (BigInt.asIntN(64, message.third) !== message.third) {
+        throw new globalThis.Error("value provided for field message.third of type sfixed64 too large");
+      }
+      writer.uint32(73).sfixed64(message.third);
+    }
+    if (message.key !== undefined) {
+      writer.uint32(82).string(message.key);
+    }
+    if (message.value !== undefined) {
+      writer.uint32(90).bytes(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FlatRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFlatRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 9) {
+              break;
+            }
+
+            message.batchId = reader.fixed64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 21) {
+              break;
+            }
+
+            message.timeoutMs = reader.fixed32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.deadlineMs = reader.fixed64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 33) {
+              break;
+            }
+
+            message.requestId = reader.fixed64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.kind = reader.int32() as any;
+            continue;
+          }
+          case 6: {
+            if (tag !== 49) {
+              break;
+            }
+
+            message.ttlMs = reader.fixed64() as bigint;
+            continue;
+          }
+          case 7: {
+            if (tag !== 57) {
+              break;
+            }
+
+            message.first = reader.sfixed64() as bigint;
+            continue;
+          }
+          case 8: {
+            if (tag !== 65) {
+              break;
+            }
+
+            message.second = reader.sfixed64() as bigint;
+            continue;
+          }
+          case 9: {
+            if (tag !== 73) {
+              break;
+            }
+
+            message.third = reader.sfixed64() as bigint;
+            continue;
+          }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 11: {
+            if (tag !== 90) {
+              break;
+            }
+
+            message.value = Buffer.from(reader.bytes());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FlatRequest>): FlatRequest {
+    return FlatRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FlatRequest>): FlatRequest {
+    const message = createBaseFlatRequest();
+    message.batchId = (object.batchId !== undefined && object.batchId !== null) ? BigInt(object.batchId) : undefined;
+    message.timeoutMs = object.timeoutMs ?? undefined;
+    message.deadlineMs = (object.deadlineMs !== undefined && object.deadlineMs !== null)
+      ? BigInt(object.deadlineMs)
+      : undefined;
+    message.requestId = (object.requestId !== undefined && object.requestId !== null)
+      ? BigInt(object.requestId)
+      : undefined;
+    message.kind = object.kind ?? undefined;
+    message.ttlMs = (object.ttlMs !== undefined && object.ttlMs !== null) ? BigInt(object.ttlMs) : undefined;
+    message.first = (object.first !== undefined && object.first !== null) ? BigInt(object.first) : undefined;
+    message.second = (object.second !== undefined && object.second !== null) ? BigInt(object.second) : undefined;
+    message.third = (object.third !== undefined && object.third !== null) ? BigInt(object.third) : undefined;
+    message.key = object.key ?? undefined;
+    message.value = object.value ?? undefined;
+    return message;
+  },
+};
+
+function createBaseFlatResponse(): FlatResponse {
+  return {
+    batchId: undefined,
+    ringEpoch: undefined,
+    clockMs: undefined,
+    outcome: undefined,
+    version: undefined,
+    first: undefined,
+    second: undefined,
+    third: undefined,
+    value: undefined,
+  };
+}
+
+export const FlatResponse: MessageFns<FlatResponse> = {
+  encode(message: FlatResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.batchId !== undefined) {
+      if (BigInt.asUintN(64, message.batchId) !== message.batchId) {
+        throw new globalThis.Error("value provided for field message.batchId of type fixed64 too large");
+      }
+      writer.uint32(9).fixed64(message.batchId);
+    }
+    if (message.ringEpoch !== undefined) {
+      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
+        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
+      }
+      writer.uint32(17).fixed64(message.ringEpoch);
+    }
+    if (message.clockMs !== undefined) {
+      if (BigInt.asUintN(64, message.clockMs) !== message.clockMs) {
+        throw new globalThis.Error("value provided for field message.clockMs of type fixed64 too large");
+      }
+      writer.uint32(25).fixed64(message.clockMs);
+    }
+    if (message.outcome !== undefined) {
+      writer.uint32(37).fixed32(message.outcome);
+    }
+    if (message.version !== undefined) {
+      if (BigInt.asUintN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type fixed64 too large");
+      }
+      writer.uint32(41).fixed64(message.version);
+    }
+    if (message.first !== undefined) {
+      if (BigInt.asIntN(64, message.first) !== message.first) {
+        throw new globalThis.Error("value provided for field message.first of type sfixed64 too large");
+      }
+      writer.uint32(49).sfixed64(message.first);
+    }
+    if (message.second !== undefined) {
+      if (BigInt.asIntN(64, message.second) !== message.second) {
+        throw new globalThis.Error("value provided for field message.second of type sfixed64 too large");
+      }
+      writer.uint32(57).sfixed64(message.second);
+    }
+    if (message.third !== undefined) {
+      if (BigInt.asIntN(64, message.third) !== message.third) {
+        throw new globalThis.Error("value provided for field message.third of type sfixed64 too large");
+      }
+      writer.uint32(65).sfixed64(message.third);
+    }
+    if (message.value !== undefined) {
+      writer.uint32(74).bytes(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): FlatResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseFlatResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 9) {
+              break;
+            }
+
+            message.batchId = reader.fixed64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.ringEpoch = reader.fixed64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.clockMs = reader.fixed64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 37) {
+              break;
+            }
+
+            message.outcome = reader.fixed32();
+            continue;
+          }
+          case 5: {
+            if (tag !== 41) {
+              break;
+            }
+
+            message.version = reader.fixed64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 49) {
+              break;
+            }
+
+            message.first = reader.sfixed64() as bigint;
+            continue;
+          }
+          case 7: {
+            if (tag !== 57) {
+              break;
+            }
+
+            message.second = reader.sfixed64() as bigint;
+            continue;
+          }
+          case 8: {
+            if (tag !== 65) {
+              break;
+            }
+
+            message.third = reader.sfixed64() as bigint;
+            continue;
+          }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.value = Buffer.from(reader.bytes());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<FlatResponse>): FlatResponse {
+    return FlatResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<FlatResponse>): FlatResponse {
+    const message = createBaseFlatResponse();
+    message.batchId = (object.batchId !== undefined && object.batchId !== null) ? BigInt(object.batchId) : undefined;
+    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null)
+      ? BigInt(object.ringEpoch)
+      : undefined;
+    message.clockMs = (object.clockMs !== undefined && object.clockMs !== null) ? BigInt(object.clockMs) : undefined;
+    message.outcome = object.outcome ?? undefined;
+    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : undefined;
+    message.first = (object.first !== undefined && object.first !== null) ? BigInt(object.first) : undefined;
+    message.second = (object.second !== undefined && object.second !== null) ? BigInt(object.second) : undefined;
+    message.third = (object.third !== undefined && object.third !== null) ? BigInt(object.third) : undefined;
+    message.value = object.value ?? undefined;
+    return message;
+  },
+};
+
 function createBaseExchangeRequest(): ExchangeRequest {
   return {
     batchId: 0n,
@@ -3760,6 +4200,7 @@ function createBaseExchangeRequest(): ExchangeRequest {
     set: undefined,
     delete: undefined,
     operations: undefined,
+    flat: undefined,
     more: [],
     traceparents: [],
     deadlineMs: 0n,
@@ -3790,6 +4231,9 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
     }
     if (message.operations !== undefined) {
       KeyOperations.encode(message.operations, writer.uint32(74).fork()).join();
+    }
+    if (message.flat !== undefined) {
+      FlatRequest.encode(message.flat, writer.uint32(122).fork()).join();
     }
     for (const v of message.more) {
       ExchangeRequest.encode(v!, writer.uint32(50).fork()).join();
@@ -3877,6 +4321,14 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
             message.operations = KeyOperations.decode(reader, reader.uint32());
             continue;
           }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.flat = FlatRequest.decode(reader, reader.uint32());
+            continue;
+          }
           case 6: {
             if (tag !== 50) {
               break;
@@ -3953,6 +4405,9 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
       : undefined;
     message.operations = (object.operations !== undefined && object.operations !== null)
       ? KeyOperations.fromPartial(object.operations)
+      : undefined;
+    message.flat = (object.flat !== undefined && object.flat !== null)
+      ? FlatRequest.fromPartial(object.flat)
       : undefined;
     message.more = object.more?.map((e) => ExchangeRequest.fromPartial(e)) || [];
     message.traceparents = object.traceparents?.map((e) => e) || [];
@@ -5003,6 +5458,7 @@ function createBaseExchangeResponse(): ExchangeResponse {
     set: undefined,
     delete: undefined,
     operations: undefined,
+    flat: undefined,
     errors: [],
     refused: undefined,
     dictionary: undefined,
@@ -5035,6 +5491,9 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
     }
     if (message.operations !== undefined) {
       KeyResults.encode(message.operations, writer.uint32(74).fork()).join();
+    }
+    if (message.flat !== undefined) {
+      FlatResponse.encode(message.flat, writer.uint32(122).fork()).join();
     }
     for (const v of message.errors) {
       ExchangeError.encode(v!, writer.uint32(50).fork()).join();
@@ -5115,6 +5574,14 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
             message.operations = KeyResults.decode(reader, reader.uint32());
             continue;
           }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.flat = FlatResponse.decode(reader, reader.uint32());
+            continue;
+          }
           case 6: {
             if (tag !== 50) {
               break;
@@ -5177,6 +5644,9 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
       : undefined;
     message.operations = (object.operations !== undefined && object.operations !== null)
       ? KeyResults.fromPartial(object.operations)
+      : undefined;
+    message.flat = (object.flat !== undefined && object.flat !== null)
+      ? FlatResponse.fromPartial(object.flat)
       : undefined;
     message.errors = object.errors?.map((e) => ExchangeError.fromPartial(e)) || [];
     message.refused = (object.refused !== undefined && object.refused !== null)

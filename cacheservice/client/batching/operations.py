@@ -1,0 +1,328 @@
+"""The operations on one key. Each checks its arguments, and reads its result from either form."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from time import monotonic
+from typing import Any, Final
+
+from cacheservice.client.batching.batch import (
+    DELETED,
+    Batch,
+    Deadlines,
+    DeleteBatch,
+    LeasedRead,
+    LeasedReadBatch,
+    LeasedSharedRows,
+    LookupBatch,
+    NonIdempotentBatch,
+    Operation,
+    OperationBatch,
+    ReadBatch,
+    ReleaseLease,
+    WriteBatch,
+    new_request_id,
+    new_tuple,
+    window_ms,
+)
+from cacheservice.client.batching.callers import Future, SingleKeyCallers
+from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.values.arguments import (
+    checked_int64,
+    checked_milliseconds,
+    checked_seconds,
+    checked_texts,
+    checked_uint32,
+    checked_uint64,
+)
+from cacheservice.client.values.keys import checked_key
+from cacheservice.client.values.results import RateLimitResult, SetResult
+from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_TTL_SECONDS, MIN_PERIOD_SECONDS
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire import flat
+from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatResponse
+
+MAX_ON_STREAM: Final = 1024 * 1024
+"""Maximum size of a value that is sent on a shared stream, in bytes.
+
+A message that exceeds the node's limit ends the stream for all its callers, so larger values get a call of
+their own.
+"""
+_MISS: Final[int] = pb.GET_OUTCOME_MISS
+_ABSENT: Final[int] = pb.GET_OUTCOME_ABSENT
+_STORED: Final[int] = pb.SET_OUTCOME_STORED
+_TOUCHED: Final[int] = pb.TOUCH_OUTCOME_TOUCHED
+
+
+class Get(Operation):
+    """Its result is the value, or None."""
+
+    def __init__(self, key: object, nearest: bool) -> None:
+        super().__init__("get", LookupBatch, flat.GET_NEAREST if nearest else flat.GET, checked_key(key))
+        self.nearest = nearest
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        return _value_in(response)
+
+    def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
+        del release_lease
+        return ReadBatch([self.key], SingleKeyCallers([future]), deadlines, self.nearest)
+
+
+class GetOrLease(Operation):
+    """Its result is a LeasedRead."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__("get", LookupBatch, flat.GET_OR_LEASE, key)
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        is_servable = response.outcome != _MISS
+        return new_tuple(LeasedRead, (_value_in(response), is_servable, b"", None, None, 0, False))
+
+    def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
+        return LeasedReadBatch([self.key], LeasedSharedRows([[future]], release_lease), deadlines)
+
+
+def _value_in(response: FlatResponse) -> bytes | None:
+    return None if response.outcome in (_MISS, _ABSENT) else response.value
+
+
+class Set(Operation):
+    """A write without a condition, or `if_absent`. Its result is a SetResult."""
+
+    def __init__(self, key: str, value: bytes, ttl_ms: int, stale_ms: int, if_absent: bool) -> None:
+        if if_absent:
+            super().__init__("set", NonIdempotentBatch, flat.SET_IF_ABSENT, key, value)
+        else:
+            super().__init__("set", OperationBatch, flat.SET, key, value)
+        self.ttl_ms, self.first = ttl_ms, stale_ms
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        return new_tuple(SetResult, (response.outcome == _STORED, response.version, response.first))
+
+    def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
+        if self.kind == flat.SET_IF_ABSENT:
+            return super().batch(future, deadlines, release_lease)
+        callers = SingleKeyCallers([future])
+        return WriteBatch([self.key], [self.value], [self.ttl_ms], [self.first], callers, deadlines)
+
+    def fill(self, message: pb.KeyOperation) -> None:
+        request = message.set
+        request.key, request.value, request.if_absent = self.key, self.value, True
+        request.ttl_seconds, request.stale_seconds = self.ttl_ms / 1_000, self.first / 1_000
+
+    def result(self, message: pb.KeyResult) -> Any:
+        return _set_result(message.set)
+
+
+def _set_result(response: Any) -> Any:
+    return new_tuple(SetResult, (response.outcome == _STORED, response.version, response.replicas))
+
+
+def set_operation(
+    key: str,
+    value: bytes,
+    ttl: Any,
+    stale: Any,
+    if_absent: Any,
+    if_present: Any,
+    if_version: Any,
+    tags: Any,
+    min_replicas: Any,
+) -> Operation:
+    """Returns the operation for the arguments of `Client.set`."""
+    ttl_ms, stale_ms = checked_milliseconds("ttl", ttl), checked_milliseconds("stale", stale)
+    if not (if_present or if_version is not None or tags or min_replicas) and len(value) <= MAX_ON_STREAM:
+        return Set(key, value, ttl_ms, stale_ms, bool(if_absent))
+    if bool(if_absent) + bool(if_present) + (if_version is not None) > 1:
+        raise ValueError("only one of if_absent, if_present and if_version may be given")
+    request = pb.SetRequest(key=key, value=value, ttl_seconds=ttl_ms / 1_000, stale_seconds=stale_ms / 1_000)
+    request.min_replicas = checked_uint32("min_replicas", min_replicas)
+    if tags != ():
+        request.tags.extend(checked_texts("tags", tags, "tag"))
+    if if_absent:
+        request.if_absent = True
+    if if_present:
+        request.if_present = True
+    if if_version is not None:
+        request.if_version = checked_uint64("if_version", if_version)
+    return SetRpc(request, len(value))
+
+
+class Delete(Operation):
+    """Its result is whether there was an entry."""
+
+    def __init__(self, key: object) -> None:
+        super().__init__("delete", OperationBatch, flat.DELETE, checked_key(key))
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        return response.outcome == DELETED
+
+    def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
+        del release_lease
+        return DeleteBatch([self.key], SingleKeyCallers([future]), deadlines)
+
+
+class Touch(Operation):
+    """Its result is whether the entry exists."""
+
+    def __init__(self, key: object, ttl: Any) -> None:
+        super().__init__("touch", OperationBatch, flat.TOUCH, checked_key(key))
+        self.ttl_ms = checked_milliseconds("ttl", ttl)
+        if not self.ttl_ms and ttl is not None:
+            bound = "above 0, or None for the namespace's default, which may be no expiry"
+            raise InvalidArgument.of("ttl", bound, "0")
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        return response.outcome == _TOUCHED
+
+    def fill(self, message: pb.KeyOperation) -> None:
+        request = message.touch
+        request.key, request.ttl_seconds = self.key, self.ttl_ms / 1_000
+
+    def result(self, message: pb.KeyResult) -> Any:
+        return message.touch.outcome == _TOUCHED
+
+
+class Increment(Operation):
+    """Its result is the counter's value, or None if `if_present` has found none."""
+
+    def __init__(self, key: object, delta: Any, initial: Any, ttl: Any, if_present: Any) -> None:
+        super().__init__("incr", NonIdempotentBatch, flat.INCREMENT, checked_key(key))
+        self.first, self.second = checked_int64("delta", delta), checked_int64("initial", initial)
+        self.ttl_ms, self.third = checked_milliseconds("ttl", ttl), 1 if if_present else 0
+        if self.third and (self.second or self.ttl_ms):
+            raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        return response.first if response.version else None
+
+    def fill(self, message: pb.KeyOperation) -> None:
+        request = message.increment
+        request.key, request.delta = self.key, self.first
+        if self.second or self.ttl_ms:
+            request.initial, request.ttl_seconds = self.second, self.ttl_ms / 1_000
+        if self.third:
+            request.if_present = True
+
+    def result(self, message: pb.KeyResult) -> Any:
+        response = message.increment
+        return None if response.not_found else response.value
+
+
+class RateLimit(Operation):
+    """Its result is a RateLimitResult. The node checks `limit`, `burst` and `cost` against each other."""
+
+    def __init__(self, key: object, limit: Any, period: Any, burst: Any, cost: Any) -> None:
+        super().__init__("rate_limit", NonIdempotentBatch, flat.RATE_LIMIT, checked_key(key))
+        self.first = checked_uint32("limit", limit)
+        seconds = checked_seconds("period", period)
+        if not MIN_PERIOD_SECONDS <= seconds <= MAX_TTL_SECONDS:
+            bound = f"a number from {MIN_PERIOD_SECONDS} to {MAX_TTL_SECONDS:.0f}"
+            raise InvalidArgument.of("period", bound, f"{seconds:.15g}")
+        self.ttl_ms = round(seconds * 1_000)
+        self.second = self.first if burst is None else checked_uint32("burst", burst)
+        self.third = checked_uint32("cost", cost)
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        retry_after, reset_after = response.second / 1_000, response.third / 1_000
+        return new_tuple(RateLimitResult, (response.outcome == 1, response.first, retry_after, reset_after))
+
+    def fill(self, message: pb.KeyOperation) -> None:
+        request = message.rate_limit
+        request.key, request.period_seconds = self.key, self.ttl_ms / 1_000
+        request.limit, request.burst, request.cost = self.first, self.second, self.third
+
+    def result(self, message: pb.KeyResult) -> Any:
+        response = message.rate_limit
+        return RateLimitResult(
+            response.allowed, response.remaining, response.retry_after_seconds, response.reset_after_seconds
+        )
+
+
+class RpcOperation(Operation):
+    """The request of any unary rpc on a key. Its result is that rpc's response.
+
+    `size` is that of the request's value, if it may be too large to be worth serialising here.
+    """
+
+    def __init__(
+        self, batch_type: type[OperationBatch], key: str, request: Any, size: int = 0, nearest: bool = False
+    ) -> None:
+        rpc = flat.RPC_BY_REQUEST[type(request)]
+        serialized: bytes = request.SerializeToString() if size < MAX_FLAT_BYTES else b""
+        super().__init__(rpc.field, batch_type, rpc.kind, key, serialized)
+        self.first, self.size, self.nearest = rpc.number, max(size, self.size), nearest
+        self.request = request
+        self.rpc = rpc
+
+    def result_of(self, response: Any) -> Any:
+        return response
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        return self.result_of(self.rpc.parse_response(response.value))
+
+    def fill(self, message: pb.KeyOperation) -> None:
+        self._field_in(message).CopyFrom(self.request)
+
+    def result(self, message: pb.KeyResult) -> Any:
+        return self.result_of(self._field_in(message))
+
+    def _field_in(self, message: Any) -> Any:
+        return getattr(message.collection if self.kind == flat.COLLECTION_RPC else message, self.rpc.field)
+
+
+class SetRpc(RpcOperation):
+    """A write with any options, whose value has `size` bytes. Its result is a SetResult."""
+
+    def __init__(self, request: pb.SetRequest, size: int) -> None:
+        batch_type = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
+        super().__init__(batch_type, request.key, request, size)
+
+    def result_of(self, response: Any) -> Any:
+        return _set_result(response)
+
+
+class DeleteIfVersion(RpcOperation):
+    """Its result is whether the entry was deleted."""
+
+    def __init__(self, key: object, version: Any) -> None:
+        name = checked_key(key)
+        request = pb.DeleteRequest(key=name, if_version=checked_uint64("if_version", version))
+        super().__init__(NonIdempotentBatch, name, request)
+
+    def result_of(self, response: Any) -> Any:
+        return response.outcome == DELETED
+
+
+class UnaryOperation:
+    """An operation as a unary call. All attempts of a write have the same request id."""
+
+    def __init__(self, operation: RpcOperation) -> None:
+        self._request = operation.request
+        self._rpc = operation.rpc
+        self._first_sent_at = monotonic()
+        self.request_id = 0
+        """Chosen when a write is first sent."""
+        self.is_retry = False
+        self.node = ""
+        """Address of the node that got the last attempt."""
+        self.timeout = 0.0
+        """Seconds for which the longest attempt could be executed."""
+
+    def send(self, node: NodeStubs, timeout: float) -> Awaitable[Any]:
+        self.node, self.timeout = node.address, max(self.timeout, timeout)
+        attempt = getattr(getattr(self._request, "terms", self._request), "attempt", None)
+        if attempt is not None and attempt.request_id:
+            self.is_retry = True
+            # The node starts the timeout when the call arrives, so allow for the way there.
+            attempt.retry_window_ms = window_ms(
+                monotonic() - self._first_sent_at + timeout + min(timeout, 1.0)
+            )
+        elif attempt is not None:
+            attempt.request_id = self.request_id = new_request_id()
+        service = node.collections if self._rpc.kind == flat.COLLECTION_RPC else node.cache
+        rpc = getattr(service, self._rpc.method)
+        response: Awaitable[Any] = rpc(self._request, timeout=timeout)
+        return response

@@ -1,0 +1,147 @@
+"""Decodes a FlatRequest to an operation, checks its bounds, and encodes the result."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_TTL_SECONDS
+from cacheservice.node.operations import (
+    SHORT_FIRST,
+    TO_LOAD,
+    CollectionRead,
+    CollectionWritten,
+    Delete,
+    DeleteResult,
+    GetResult,
+    Increment,
+    IncrementResult,
+    Operation,
+    RateLimit,
+    RateLimitResult,
+    ReleaseResult,
+    Result,
+    Set,
+    SetResult,
+    Touch,
+    TouchResult,
+    Write,
+)
+from cacheservice.node.shard.columns import Row
+from cacheservice.node.shard.response_size import result_bytes
+from cacheservice.server.codecs import collections, decode, encode
+from cacheservice.server.codecs.decode import Bounds
+from cacheservice.server.codecs.peer import key_operation
+from cacheservice.wire import flat
+from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatRequest, FlatResponse
+from cacheservice.wire.format import parse_request
+
+_MAX_TTL_MS: Final = round(MAX_TTL_SECONDS * 1_000)
+_MAX_UINT32: Final = 2**32 - 1
+STORED: Final = 1
+"""SET_OUTCOME_STORED and TOUCH_OUTCOME_TOUCHED."""
+_NOT_STORED: Final = 2
+"""SET_OUTCOME_NOT_STORED and TOUCH_OUTCOME_NOT_FOUND."""
+
+
+def wanted_lease(request: FlatRequest) -> int:
+    """Returns the `Get.lease` of a read."""
+    return TO_LOAD | SHORT_FIRST if request.kind == flat.GET_OR_LEASE else 0
+
+
+def row(request: FlatRequest, bounds: Bounds) -> Row:
+    """Decodes a SET or SET_IF_ABSENT."""
+    decode.check_value(request.value, bounds)
+    ttl_ms = _within("ttl_ms", request.ttl_ms, 0, _MAX_TTL_MS)
+    return decode.key_(request.key), request.value, ttl_ms, _within("stale_ms", request.first, 0, _MAX_TTL_MS)
+
+
+def operation(request: FlatRequest, bounds: Bounds) -> Operation:
+    """Decodes a request of any kind after GET_OR_LEASE. Raises InvalidArgument."""
+    decoded = _operation(request, bounds)
+    if isinstance(decoded, Write) and not decoded.request_id and request.request_id:
+        decode.identify(decoded, request.request_id, 0, request.timeout_ms)
+    return decoded
+
+
+def _operation(request: FlatRequest, bounds: Bounds) -> Operation:
+    kind = request.kind
+    if kind == flat.COLLECTION_RPC or kind == flat.KEY_RPC:
+        return _rpc(request, bounds)
+    if kind == flat.SET or kind == flat.SET_IF_ABSENT:
+        key, value, ttl_ms, stale_ms = row(request, bounds)
+        return Set(key, value, ttl_ms, stale_ms, if_absent=kind == flat.SET_IF_ABSENT)
+    key = decode.key_(request.key)
+    if kind == flat.DELETE:
+        return Delete(key)
+    if kind == flat.RATE_LIMIT:
+        limit = _within("limit", request.first, 0, _MAX_UINT32)
+        burst = _within("burst", request.second, 0, _MAX_UINT32)
+        cost = _within("cost", request.third, 0, _MAX_UINT32)
+        decode.check_bucket(limit, burst, cost)
+        return RateLimit(key, limit, _within("ttl_ms", request.ttl_ms, 1, _MAX_TTL_MS), burst, cost)
+    ttl_ms = _within("ttl_ms", request.ttl_ms, 0, _MAX_TTL_MS)
+    if kind == flat.INCREMENT:
+        if_present = _within("if_present", request.third, 0, 1) == 1
+        return Increment(key, request.first, request.second, ttl_ms, if_present)
+    if kind == flat.TOUCH:
+        return Touch(key, ttl_ms)
+    raise InvalidArgument.of("kind", f"a FlatKind, 1 to {flat.COLLECTION_RPC}", str(kind))
+
+
+def _rpc(request: FlatRequest, bounds: Bounds) -> Operation:
+    is_collection = request.kind == flat.COLLECTION_RPC
+    rpc = (flat.COLLECTION_RPCS if is_collection else flat.KEY_RPCS).get(request.first)
+    if rpc is None:
+        raise InvalidArgument.of("first", "the field number of an rpc's request", str(request.first))
+    sent = parse_request(rpc.request_type.FromString, request.value)
+    decoded = collections.decode(sent) if is_collection else key_operation(rpc.field, sent, bounds)
+    if decoded.key != request.key:
+        raise InvalidArgument.of("key", "the key of the request in value", "another")
+    return decoded
+
+
+def _within(field: str, number: int, lowest: int, highest: int) -> int:
+    if not lowest <= number <= highest:
+        raise InvalidArgument.of(field, f"{lowest} to {highest}", str(number))
+    return number
+
+
+def response(request: FlatRequest, executed: Operation, result: Result) -> FlatResponse | None:
+    """Encodes the result of `operation`. Returns None for an error, and for a result that is too large."""
+    if request.kind >= flat.KEY_RPC:
+        size = result_bytes(executed, result)
+        if isinstance(result, CollectionRead) and result.values is not None:
+            size += sum([len(value) for value in result.values])
+        message = _rpc_response(result) if size < MAX_FLAT_BYTES else None
+        return None if message is None else FlatResponse(0, message.SerializeToString())
+    if isinstance(result, IncrementResult):
+        return FlatResponse(0, b"", result.version, result.value)
+    if isinstance(result, SetResult):
+        return FlatResponse(STORED if result.stored else _NOT_STORED, b"", result.version, result.replicas)
+    if isinstance(result, DeleteResult):
+        return FlatResponse(result.outcome, b"", result.version)
+    if isinstance(result, TouchResult):
+        return FlatResponse(STORED if result.touched else _NOT_STORED, b"", result.version)
+    if isinstance(result, RateLimitResult):
+        retry_ms, reset_ms = result.retry_after_ms, result.reset_after_ms
+        return FlatResponse(int(result.allowed), b"", result.version, result.remaining, retry_ms, reset_ms)
+    return None
+
+
+def _rpc_response(result: Result) -> Any:
+    if isinstance(result, (CollectionRead, CollectionWritten)):
+        return collections.response(result)
+    if isinstance(result, SetResult):
+        return encode.set_(result)
+    if isinstance(result, GetResult):
+        return encode.get(result)
+    if isinstance(result, DeleteResult):
+        return encode.delete(result)
+    if isinstance(result, ReleaseResult):
+        return encode.release(result)
+    if isinstance(result, TouchResult):
+        return encode.touch(result)
+    if isinstance(result, IncrementResult):
+        return encode.increment(result)
+    return encode.rate_limit(result) if isinstance(result, RateLimitResult) else None

@@ -1,0 +1,289 @@
+"""Reads and writes FlatRequest and FlatResponse, the messages of a lone operation, without protobuf.
+
+A caller and a node that sleep between messages wake with cold caches, so a call costs as much as the code
+that it touches, and protobuf's objects would be a quarter of that. The numbers of a flat message have fixed
+positions, so compiled code only loads and stores them. The bytes are those that protobuf would write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from google.protobuf.message_factory import GetMessageClass
+from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, write_i64_le
+
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import collections_pb2
+
+MAX_FLAT_BYTES: Final = 32 * 1024
+"""Size of a value or result from which it travels as a batch, with the memory accounting of one."""
+
+# The values of FlatKind, which the compiler can only fold as literals.
+GET: Final = 1
+GET_NEAREST: Final = 2
+GET_OR_LEASE: Final = 3
+SET: Final = 4
+SET_IF_ABSENT: Final = 5
+DELETE: Final = 6
+TOUCH: Final = 7
+INCREMENT: Final = 8
+RATE_LIMIT: Final = 9
+KEY_RPC: Final = 10
+COLLECTION_RPC: Final = 11
+
+_FLAT_TAG: Final = 0x7A
+"""The tag of `flat` in ExchangeRequest and in ExchangeResponse. Other tags are literals below."""
+_REQUEST_BYTES: Final = 71
+_RESPONSE_BYTES: Final = 69
+"""The size of the numbers, with the tag that follows them."""
+_TWO_TO_THE_64: Final = 1 << 64
+_MAX_I64: Final = (1 << 63) - 1
+
+
+class FlatRequest:
+    """The fields of a FlatRequest in cache.proto. Its reader checks only their encoding, not their bounds."""
+
+    def __init__(
+        self,
+        kind: int,
+        key: str,
+        value: bytes = b"",
+        ttl_ms: int = 0,
+        first: int = 0,
+        second: int = 0,
+        third: int = 0,
+    ) -> None:
+        self.kind = kind
+        self.key = key
+        self.value = value
+        self.ttl_ms = ttl_ms
+        self.first = first
+        self.second = second
+        self.third = third
+        self.batch_id = 0
+        self.timeout_ms = 0
+        self.deadline_ms = 0
+        self.request_id = 0
+        self.waited_ms = 0
+        """The part of `timeout_ms` that the request has spent in a node's queue."""
+
+    def serialize(self) -> bytes:
+        """Returns an ExchangeRequest with nothing but this request."""
+        key = self.key.encode()
+        out = _begin(_REQUEST_BYTES + _delimited_bytes(key) + 1 + _delimited_bytes(self.value))
+        _write_unsigned(out, 0x09, self.batch_id)
+        out.append(0x15)
+        write_i32_le(
+            out, self.timeout_ms if self.timeout_ms < 0x8000_0000 else self.timeout_ms - 0x1_0000_0000
+        )
+        _write_unsigned(out, 0x19, self.deadline_ms)
+        _write_unsigned(out, 0x21, self.request_id)
+        out.append(0x28)
+        out.append(self.kind)
+        _write_unsigned(out, 0x31, self.ttl_ms)
+        _write_signed(out, 0x39, self.first)
+        _write_signed(out, 0x41, self.second)
+        _write_signed(out, 0x49, self.third)
+        _write_delimited(out, 0x52, key)
+        _write_delimited(out, 0x5A, self.value)
+        return out.getvalue()
+
+
+def read_request(message: bytes) -> FlatRequest | None:
+    """Reads an ExchangeRequest that has only a complete `flat`. Returns None for any other bytes."""
+    at = _start_of(message, _REQUEST_BYTES) if len(message) < MAX_FLAT_BYTES else 0
+    if not (
+        at
+        and (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x19)
+        and (message[at + 23] == 0x21 and message[at + 32] == 0x28 and message[at + 33] < 0x80)
+        and (message[at + 34] == 0x31 and message[at + 43] == 0x39 and message[at + 52] == 0x41)
+        and (message[at + 61] == 0x49 and message[at + 70] == 0x52)
+    ):
+        return None
+    key_start, key_end = _span_at(message, at + _REQUEST_BYTES)
+    start, end = _span_at(message, key_end + 1)
+    if end != len(message) or message[key_end] != 0x5A:
+        return None
+    try:
+        key = message[key_start:key_end].decode()
+    except UnicodeDecodeError:
+        return None
+    request = FlatRequest(message[at + 33], key, message[start:], _unsigned_at(message, at + 35))
+    request.first = read_i64_le(message, at + 44)
+    request.second = read_i64_le(message, at + 53)
+    request.third = read_i64_le(message, at + 62)
+    request.batch_id = _unsigned_at(message, at + 1)
+    request.timeout_ms = int(read_i32_le(message, at + 10)) & 0xFFFF_FFFF
+    request.deadline_ms = _unsigned_at(message, at + 15)
+    request.request_id = _unsigned_at(message, at + 24)
+    return request
+
+
+def request_from_proto(sent: pb.FlatRequest) -> FlatRequest:
+    request = FlatRequest(sent.kind, sent.key, sent.value, sent.ttl_ms, sent.first, sent.second, sent.third)
+    request.batch_id, request.timeout_ms = sent.batch_id, sent.timeout_ms
+    request.deadline_ms, request.request_id = sent.deadline_ms, sent.request_id
+    return request
+
+
+class FlatResponse:
+    """The fields of a FlatResponse in cache.proto."""
+
+    def __init__(
+        self,
+        outcome: int,
+        value: bytes = b"",
+        version: int = 0,
+        first: int = 0,
+        second: int = 0,
+        third: int = 0,
+    ) -> None:
+        self.outcome = outcome
+        self.value = value
+        self.version = version
+        self.first = first
+        self.second = second
+        self.third = third
+        self.batch_id = 0
+        self.ring_epoch = 0
+        self.clock_ms = 0
+
+    def serialize(self, batch_id: int, ring_epoch: int, clock_ms: int) -> bytes:
+        """Returns an ExchangeResponse with nothing but this response."""
+        out = _begin(_RESPONSE_BYTES + _delimited_bytes(self.value))
+        _write_unsigned(out, 0x09, batch_id)
+        _write_unsigned(out, 0x11, ring_epoch)
+        _write_unsigned(out, 0x19, clock_ms)
+        out.append(0x25)
+        write_i32_le(out, self.outcome)
+        _write_unsigned(out, 0x29, self.version)
+        _write_signed(out, 0x31, self.first)
+        _write_signed(out, 0x39, self.second)
+        _write_signed(out, 0x41, self.third)
+        _write_delimited(out, 0x4A, self.value)
+        return out.getvalue()
+
+
+def read_response(message: bytes) -> FlatResponse | None:
+    """Reads an ExchangeResponse that has only a complete `flat`. Returns None for any other bytes."""
+    at = _start_of(message, _RESPONSE_BYTES)
+    if not (
+        at
+        and (message[at] == 0x09 and message[at + 9] == 0x11 and message[at + 18] == 0x19)
+        and (message[at + 27] == 0x25 and message[at + 32] == 0x29 and message[at + 41] == 0x31)
+        and (message[at + 50] == 0x39 and message[at + 59] == 0x41 and message[at + 68] == 0x4A)
+    ):
+        return None
+    start, end = _span_at(message, at + _RESPONSE_BYTES)
+    if end != len(message):
+        return None
+    outcome = int(read_i32_le(message, at + 28)) & 0xFFFF_FFFF
+    response = FlatResponse(outcome, message[start:], _unsigned_at(message, at + 33))
+    response.first = read_i64_le(message, at + 42)
+    response.second = read_i64_le(message, at + 51)
+    response.third = read_i64_le(message, at + 60)
+    response.batch_id = _unsigned_at(message, at + 1)
+    response.ring_epoch = _unsigned_at(message, at + 10)
+    response.clock_ms = _unsigned_at(message, at + 19)
+    return response
+
+
+def _begin(size: int) -> BytesWriter:
+    """Begins a message whose field `flat` has `size` bytes."""
+    out = BytesWriter()
+    out.append(_FLAT_TAG)
+    _write_length(out, size)
+    return out
+
+
+def _write_unsigned(out: BytesWriter, tag: int, number: int) -> None:
+    out.append(tag)
+    write_i64_le(out, number if number <= _MAX_I64 else number - _TWO_TO_THE_64)
+
+
+def _write_signed(out: BytesWriter, tag: int, number: int) -> None:
+    out.append(tag)
+    write_i64_le(out, number)
+
+
+def _write_delimited(out: BytesWriter, tag: int, content: bytes) -> None:
+    out.append(tag)
+    _write_length(out, len(content))
+    out.write(content)
+
+
+def _write_length(out: BytesWriter, length: int) -> None:
+    while length > 0x7F:
+        out.append(length & 0x7F | 0x80)
+        length >>= 7
+    out.append(length)
+
+
+def _delimited_bytes(content: bytes) -> int:
+    """Returns the size of content below 2 MiB together with its length."""
+    size = len(content)
+    return size + (1 if size < 0x80 else 2 if size < 0x4000 else 3)
+
+
+def _start_of(message: bytes, fixed_bytes: int) -> int:
+    """Returns where the numbers begin; 0 unless the message is one field `flat` with room for them."""
+    if len(message) <= fixed_bytes or message[0] != _FLAT_TAG:
+        return 0
+    start, end = _span_at(message, 1)
+    return start if end == len(message) and start + fixed_bytes <= end else 0
+
+
+def _unsigned_at(message: bytes, position: int) -> int:
+    number: int = read_i64_le(message, position)
+    return number if number >= 0 else number + _TWO_TO_THE_64
+
+
+def _span_at(message: bytes, position: int) -> tuple[int, int]:
+    """Returns the start and end of the content whose length is at `position`.
+
+    The end is beyond the message if that length is cut off, or takes more than three bytes.
+    """
+    size = len(message)
+    length = shift = 0
+    while position < size and shift < 21:
+        byte = message[position]
+        position += 1
+        length |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return position, position + length
+        shift += 7
+    return position, size + 1
+
+
+class Rpc:
+    """A unary rpc on a key, as a row in the table of operations."""
+
+    def __init__(self, kind: int, field: Any, method: Any) -> None:
+        self.kind = kind
+        """KEY_RPC or COLLECTION_RPC."""
+        self.number: int = field.number
+        self.field: str = field.name
+        """Its name in KeyOperation and KeyResult, or in CollectionOperation and CollectionResult."""
+        self.method: str = method.name
+        self.request_type: Any = GetMessageClass(method.input_type)
+        self.parse_response: Callable[[bytes], Any] = GetMessageClass(method.output_type).FromString
+
+
+def _rpcs(kind: int, operation: Any, service: Any) -> list[Rpc]:
+    methods = {method.input_type: method for method in service.methods}
+    fields = [field for field in operation.DESCRIPTOR.fields if field.message_type in methods]
+    return [Rpc(kind, field, methods[field.message_type]) for field in fields]
+
+
+_RPCS: Final = [
+    *_rpcs(KEY_RPC, pb.KeyOperation, pb.DESCRIPTOR.services_by_name["CacheService"]),
+    *_rpcs(
+        COLLECTION_RPC,
+        collections_pb2.CollectionOperation,
+        collections_pb2.DESCRIPTOR.services_by_name["CollectionService"],
+    ),
+]
+RPC_BY_REQUEST: Final[dict[type, Rpc]] = {rpc.request_type: rpc for rpc in _RPCS}
+KEY_RPCS: Final = {rpc.number: rpc for rpc in _RPCS if rpc.kind == KEY_RPC}
+COLLECTION_RPCS: Final = {rpc.number: rpc for rpc in _RPCS if rpc.kind == COLLECTION_RPC}

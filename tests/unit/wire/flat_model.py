@@ -1,0 +1,57 @@
+"""What a flat request means, written with protobuf's objects: the batch that has just this operation."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cacheservice.v1 import cache_pb2 as pb
+
+
+def as_batch(flat: pb.FlatRequest) -> pb.ExchangeRequest:
+    batch = pb.ExchangeRequest(
+        batch_id=flat.batch_id, timeout_ms=flat.timeout_ms, deadline_ms=flat.deadline_ms
+    )
+    if flat.request_id:
+        batch.attempt.request_id, batch.attempt.timeout_ms = flat.request_id, flat.timeout_ms
+    match flat.kind:
+        case pb.FLAT_KIND_GET | pb.FLAT_KIND_GET_NEAREST | pb.FLAT_KIND_GET_OR_LEASE:
+            batch.get.keys.append(flat.key)
+            batch.get.values_only = True
+            if flat.kind == pb.FLAT_KIND_GET_NEAREST:
+                batch.get.read_preference = pb.READ_PREFERENCE_NEAREST
+            if flat.kind == pb.FLAT_KIND_GET_OR_LEASE:
+                batch.get.lease.short_first = True
+        case pb.FLAT_KIND_SET:
+            batch.set.CopyFrom(pb.SetColumns(keys=[flat.key], values=[flat.value]))
+            batch.set.ttl_ms.extend(filter(None, [flat.ttl_ms]))
+            batch.set.stale_ms.extend(filter(None, [flat.first]))
+        case pb.FLAT_KIND_DELETE:
+            batch.delete.keys.append(flat.key)
+        case _:
+            _fill(batch.operations.operations.add(), flat)
+    return batch
+
+
+def _fill(operation: pb.KeyOperation, flat: pb.FlatRequest) -> None:
+    common: dict[str, Any] = {"key": flat.key, "ttl_seconds": flat.ttl_ms / 1_000}
+    match flat.kind:
+        case pb.FLAT_KIND_SET_IF_ABSENT:
+            stale = flat.first / 1_000
+            operation.set.CopyFrom(
+                pb.SetRequest(**common, value=flat.value, stale_seconds=stale, if_absent=True)
+            )
+        case pb.FLAT_KIND_TOUCH:
+            operation.touch.CopyFrom(pb.TouchRequest(**common))
+        case pb.FLAT_KIND_INCREMENT:
+            operation.increment.CopyFrom(
+                pb.IncrementRequest(
+                    **common, delta=flat.first, initial=flat.second, if_present=bool(flat.third)
+                )
+            )
+        case pb.FLAT_KIND_RATE_LIMIT:
+            request = operation.rate_limit
+            request.key, request.period_seconds = flat.key, flat.ttl_ms / 1_000
+            request.limit, request.burst, request.cost = flat.first, flat.second, flat.third
+        case _:
+            parent: Any = operation if flat.kind == pb.FLAT_KIND_KEY_RPC else operation.collection
+            getattr(parent, parent.DESCRIPTOR.fields_by_number[flat.first].name).MergeFromString(flat.value)
