@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.processes import PATIENT, settled
 from tests.e2e.test_elasticity import Load, drain
 
-BASELINE = "aadb922eb6a6f1ff13f29cd707c0b395a3fc9b62"
+BASELINE = "0c8e9de25ad5273c38655f4452874b4add41a6a0"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
