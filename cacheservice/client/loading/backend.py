@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from cacheservice.client.batching.batch import LeasedRead, OperationBatch
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.errors import CacheServiceError
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_status
 
+T = TypeVar("T")
 ReadLeased = Callable[[str], Awaitable[LeasedRead]]
 """Reads a key, and takes its lease if its value has to be loaded."""
 ReadManyLeased = Callable[[list[str]], Awaitable[dict[str, LeasedRead]]]
@@ -25,6 +28,17 @@ Takes the rpc, the key and extra timeout in seconds.
 """
 Execute = Callable[[RpcOperation, float], Awaitable[Any]]
 """Executes an operation. Takes the operation and extra timeout in seconds."""
+
+
+async def guarded(circuit: CacheBreaker, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
+    """Returns the result of `read(argument)`, which may be partial; None if the cache is unreachable."""
+    began = time.monotonic()
+    try:
+        found = await read(argument)
+    except BaseException as error:
+        return circuit.partial_result(began, error)
+    circuit.succeeded()
+    return found
 
 
 class Fill(NamedTuple):

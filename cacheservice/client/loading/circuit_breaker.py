@@ -5,14 +5,11 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, ResourceExhausted, Unavailable
 
 _log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 NO_CACHE = (Unavailable, DeadlineExceeded, ResourceExhausted)
 """The errors after which values are loaded without the cache."""
@@ -41,20 +38,6 @@ class CacheBreaker:
     @property
     def is_open(self) -> bool:
         return self._failures >= FAILURES
-
-    async def read(self, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
-        """Returns the result of `read(argument)`, which may be partial; None if the cache is unreachable."""
-        return None if self.is_open else await self.call(read, argument)
-
-    async def call(self, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
-        """Like `read`, but also calls the nodes while the circuit is open."""
-        began = time.monotonic()
-        try:
-            found = await read(argument)
-        except BaseException as error:
-            return self.partial_result(began, error)
-        self.succeeded()
-        return found
 
     def partial_result(self, began: float, error: BaseException) -> Any:
         """Records the error of a read. In an outage, returns what it has found; otherwise raises it."""

@@ -33,7 +33,6 @@ from cacheservice.errors import (
     DeadlineExceeded,
     InvalidArgument,
     Unavailable,
-    UndecodableValue,
     format_key,
 )
 from cacheservice.util.error_copies import copy_error
@@ -569,18 +568,6 @@ def _decode(values: Values[Any], key: str, data: bytes | None) -> Any:
     if data is None:
         return None if values.allows_absence else _UNDECODABLE
     return values.read(key, data, _UNDECODABLE)
-
-
-def decode_hits(reads: Mapping[str, LeasedRead], values: Values[Any]) -> dict[str, Any]:
-    """Returns the values of the keys for which nothing has to be loaded or awaited; None for an absence."""
-    hits: dict[str, Any] = {}
-    for key, found in reads.items():
-        if found.is_servable and not found.token and (found.value is not None or values.allows_absence):
-            try:  # noqa: SIM105
-                hits[key] = None if found.value is None else values.decode(key, found.value)
-            except UndecodableValue:
-                pass  # ReadThrough counts it, and replaces it.
-    return hits
 
 
 def _format_keys(loads: Sequence[Load]) -> str:

@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.cluster.channel import Backoff
-from cacheservice.client.loading.backend import ValueBackend
+from cacheservice.client.loading.backend import ValueBackend, guarded
 from cacheservice.client.loading.circuit_breaker import NO_CACHE, CacheBreaker
 from cacheservice.client.loading.leases import LeaseKeeper, describe_error
 from cacheservice.client.loading.load import (
@@ -173,7 +173,7 @@ class SingleFlight:
         if ENCLOSING.get() and (enclosing := self._enclosing()):
             _raise_recursive({load.key for load in enclosing}.intersection(keys))
         try:
-            return await self.circuit.read(read, argument)
+            return None if self.circuit.is_open else await guarded(self.circuit, read, argument)
         except CacheServiceError as error:
             for key, found in error.found.items():
                 self.release_lease(key, found.token)
@@ -195,7 +195,7 @@ class SingleFlight:
     async def _probe(self, key: str) -> None:
         """Closes the circuit if a node responds. No caller waits for that."""
         with suppress(CacheServiceError):
-            if isinstance(found := await self.circuit.call(self._backend.read, key), LeasedRead):
+            if isinstance(found := await guarded(self.circuit, self._backend.read, key), LeasedRead):
                 self.release_lease(key, found.token)
 
     def unleased(self, keys: Iterable[str], *, in_outage: bool = False) -> Acquired:

@@ -21,7 +21,7 @@ from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, Default, ReadPrefer
 from cacheservice.client.export import ALL_KEYS, Partition, SyncExport, export_request
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import ENCLOSING, CachingOptions, enclosing_loads
-from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, decode_hits, load_options
+from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, load_options
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
 from cacheservice.client.locks import DEFAULT_TTL_SECONDS
@@ -31,16 +31,16 @@ from cacheservice.client.sync import forking
 from cacheservice.client.sync import read_through as sync_read_through
 from cacheservice.client.sync.background import AwaitedCall, Background, Interrupted, ThreadCall
 from cacheservice.client.sync.collections import BlockingCollections
-from cacheservice.client.sync.commands import BlockingCommands, leased_reads, release_leases
+from cacheservice.client.sync.commands import BlockingCommands
 from cacheservice.client.sync.generated import (
     SyncHash,
     SyncSortedSet,
     SyncUnsortedSet,
     SyncValueList,
 )
+from cacheservice.client.sync.leased_reads import LeasedReads
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.nodes import run_to_completion
-from cacheservice.client.sync.session import Call
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
 from cacheservice.client.values.arguments import Duration, checked_texts, checked_wait
@@ -480,34 +480,32 @@ class SyncClient(BlockingCollections[Value]):
         is_recursive = ENCLOSING.get() and any(load.key in keys for load in enclosing_loads())
         if is_recursive or self._needs_background():
             return sync_read_through.get(self._step, partial(self._plan, keys, None), loader, options, wait)
-        call = leased_reads(keys)
+        reads, commands = LeasedReads(keys), self._commands
         try:
-            reads = self._commands.read_leased(call)
-            hits = decode_hits(reads, self._values)
+            hits = reads.hits(commands._run_shielded, commands.circuit, self._values)
             if self._telemetry.is_enabled:
-                absent = sum(reads[key].value is None for key in hits)
+                absent = sum(reads.found[key].value is None for key in hits)
                 self._telemetry.count_read_through({"hit": len(hits) - absent, "absent": absent})
             if len(hits) == len(keys):
                 return hits
             return hits | self._load_rest(
-                call, [key for key in keys if key not in hits], reads, loader, options, wait
+                reads, [key for key in keys if key not in hits], loader, options, wait
             )
         except BaseException:
-            release_leases(call)
+            reads.release()
             raise
 
     def _load_rest(
         self,
-        call: Call,
+        reads: LeasedReads,
         keys: builtins.list[str],
-        reads: dict[str, LeasedRead],
         loader: Callable[[builtins.list[str]], Mapping[str, Any]],
         options: CachingOptions,
         wait: float | None,
     ) -> dict[str, Any]:
         def begin(owned: sync_read_through.OwnedLoads) -> LoadPlan:
-            plan = self._plan(keys, {key: reads[key] for key in keys if key in reads}, owned)
-            call.session = None  # The loads now answer for the leases.
+            plan = self._plan(keys, {key: reads.found[key] for key in keys if key in reads.found}, owned)
+            reads.hand_over()
             return plan
 
         return sync_read_through.get(self._step, begin, loader, options, wait)

@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
 
 from cacheservice.client.batching.abandoned import AbandonedCall
 from cacheservice.client.batching.batch import (
     Deadlines,
-    LeasedRead,
     LeasedReadBatch,
     NonIdempotentBatch,
     Operation,
-    OperationBatch,
     ReadBatch,
 )
 from cacheservice.client.batching.hot_keys import KnownHotKeys
-from cacheservice.client.batching.operations import Get, GetOrLease, RpcOperation
+from cacheservice.client.batching.operations import Get, RpcOperation
 from cacheservice.client.batching.router import Router, deadlines_for
 from cacheservice.client.client import Client
 from cacheservice.client.cluster.channel import NodeStubs
@@ -30,18 +25,16 @@ from cacheservice.client.collections.collection import Pop, name_of
 from cacheservice.client.collections.list import Pops
 from cacheservice.client.commands import Commands
 from cacheservice.client.invalidations import FailedInvalidations
+from cacheservice.client.loading.backend import guarded
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.sync.driver import BlockingDriver, Result
 from cacheservice.client.sync.nodes import BlockingNodes
-from cacheservice.client.sync.session import Call, Session, call_of
+from cacheservice.client.sync.session import Call, call_of
 from cacheservice.client.sync.sessions import Sessions
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.codecs import Value
-from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.channel import CallFailed, real_time
 from cacheservice.telemetry.otel import sdk, traceparent_of_call
-from cacheservice.util.threads import try_start_thread
-from cacheservice.v1 import cache_pb2 as pb
 
 T = TypeVar("T")
 
@@ -169,61 +162,7 @@ class BlockingCommands(Commands[Value]):
             await self._pops.push_back(pop, call.future)
 
     async def _find_collection(self, read: Operation) -> Any:
-        return await self.circuit.read(self._perform, read)
-
-    def read_leased(self, call: Call) -> dict[str, LeasedRead]:
-        """Runs a `leased_reads` call through the circuit breaker. Keys are missing if the cache is down."""
-        circuit = self.circuit
-        if circuit.is_open:
-            return {}
-        began = time.monotonic()
-        try:
-            found = self._run_shielded(call)
-        except BaseException as error:
-            return _by_key(call, circuit.partial_result(began, error) or {})
-        circuit.succeeded()
-        return _by_key(call, found)
-
-
-def leased_reads(keys: list[str]) -> Call:
-    """Returns the call that reads distinct keys with leases. Its owner must use them, or `release_leases`."""
-    if len(keys) == 1:
-        return call_of(GetOrLease(keys[0]), is_shielded=True)
-    return Call(_read_leased, (keys,), is_shielded=True)
-
-
-def release_leases(call: Call) -> None:
-    """Releases the leases of `leased_reads` in the background, also those that are yet to arrive."""
-    if call.session is not None and (not call.future.is_done or _leases_of(call)):
-        release = partial(_release, call.session, call)
-        if not try_start_thread(release, "cacheservice lease release"):
-            release()
-
-
-def _read_leased(router: Router, keys: list[str]) -> object:
-    return router.start_leased_reads(keys).future
-
-
-def _by_key(call: Call, found: LeasedRead | dict[str, LeasedRead]) -> dict[str, LeasedRead]:
-    return found if isinstance(found, dict) else {call.arguments[0].key: found}
-
-
-def _leases_of(call: Call) -> dict[str, bytes]:
-    """Returns the lease tokens that a finished `leased_reads` has received, by key."""
-    error = call.future.exception()
-    reads = error.found if isinstance(error, CacheServiceError) else _by_key(call, call.future.result())
-    return {key: found.token for key, found in reads.items() if found.token}
-
-
-def _release(session: Session, call: Call) -> None:
-    """Completes a read whose caller is gone, and releases its leases, which other callers would wait for."""
-    with suppress(CacheServiceError):
-        session.run(call)
-        for key, token in _leases_of(call).items():
-            request = pb.ReleaseLeaseRequest(key=key, lease_token=token)
-            release = call_of(RpcOperation(OperationBatch, key, request))
-            session.run(release)
-            release.future.result()
+        return None if self.circuit.is_open else await guarded(self.circuit, self._perform, read)
 
 
 def _after_fork_in_child() -> None:
