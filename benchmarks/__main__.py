@@ -10,8 +10,8 @@ from pathlib import Path
 BENCHMARKS = {
     "store": "all_figures churn compression compression_hits hit_ratio invalidations memory plot policies"
     " sorted_sets speed stalls",
-    "client": "adapters builds frameworks go hot_key near_cache operations peers reconnects redis_protocol"
-    " stubs tail typescript unary",
+    "client": "adapters builds forwarding frameworks go hot_key near_cache operations peers reconnects"
+    " redis_protocol stubs tail typescript unary",
     "cluster": "abuse failover follow full_pods goodput handoff membership proxies regions sql strict"
     " telemetry transports workers",
     "persistence": "formats imports snapshots",

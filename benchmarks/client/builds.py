@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from benchmarks.harness import load_client
 from cacheservice.testing import ProcessCluster
+from cacheservice.util.certificates import Tls
 
 GOAL = 0.98
 """The minimum ratio of this build's rate to the other's."""
@@ -72,10 +73,14 @@ class Cluster(NamedTuple):
 
 @contextmanager
 def cluster(
-    build: Path, nodes: int, http_ports: Sequence[int] = (), module: str = "cacheservice"
+    build: Path,
+    nodes: int,
+    http_ports: Sequence[int] = (),
+    module: str = "cacheservice",
+    tls: Tls | None = None,
 ) -> Iterator[Cluster]:
     """Runs nodes with the code in the folder `build`. Each serves HTTP on one of `http_ports`, if given."""
-    with ProcessCluster(0, module=module, max_memory="512MiB") as processes:
+    with ProcessCluster(0, module=module, tls=tls, max_memory="512MiB") as processes:
         for number in range(nodes):
             http = ("--http-listen", f"127.0.0.1:{http_ports[number]}") if http_ports else ()
             processes.add(f"n{number}", *http, source=build)

@@ -1,6 +1,6 @@
 """Every operation of the Python clients, beside its Redis command with redis-py and hiredis, and pymemcache.
 
-    python -m benchmarks operations [--only get 'hash.*'] [--callers thread task tasks] [--replicated]
+    python -m benchmarks operations [--only get 'hash.*'] [--callers thread task tasks] [--replicated] [--tls]
 
 Prints a Markdown table for each kind of caller, in about three minutes. A ratio is our rate divided by the
 other's, as the median of the rounds; pairs of figures are "ours / Redis". Values have 100 bytes, collections
@@ -15,12 +15,16 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 from fnmatch import fnmatchcase
+from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
+from urllib.parse import urlencode
 
 import pymemcache
 import redis
 import redis.asyncio
+import trustme
 import uvloop
 
 from benchmarks.client.builds import Cluster, cluster
@@ -30,6 +34,7 @@ from benchmarks.harness.go import ROOT
 from benchmarks.harness.turns import System, tasks, threads
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import Client, SyncClient
+from cacheservice.util.certificates import Tls
 
 TIMEOUT_SECONDS = 10
 
@@ -54,12 +59,14 @@ class Servers(NamedTuple):
     redis: Sequence[str]
     """The addresses of the primary, and of its replica if there is one."""
     memcached: str
+    tls: Tls | None
+    redis_url: str
 
 
 @asynccontextmanager
-async def on_nodes(row: Row, caller: Caller, nodes: Cluster) -> AsyncIterator[System]:
+async def on_nodes(row: Row, caller: Caller, nodes: Cluster, tls: Tls | None) -> AsyncIterator[System]:
     addresses = nodes.addresses.split(",")
-    async with Client(addresses, timeout=TIMEOUT_SECONDS) as client:
+    async with Client(addresses, timeout=TIMEOUT_SECONDS, tls=tls) as client:
 
         async def prepare(keys: Sequence[str]) -> None:
             await client.delete_many(keys)
@@ -69,13 +76,12 @@ async def on_nodes(row: Row, caller: Caller, nodes: Cluster) -> AsyncIterator[Sy
         if caller.tasks:
             yield System(tasks(caller.tasks, row.ours, client), prepare, row.has_worked, nodes.processes)
         else:
-            with SyncClient(addresses, timeout=TIMEOUT_SECONDS) as blocking:
+            with SyncClient(addresses, timeout=TIMEOUT_SECONDS, tls=tls) as blocking:
                 yield System(threads(1, row.ours, blocking), prepare, row.has_worked, nodes.processes)
 
 
 @asynccontextmanager
-async def on_redis(row: Row, caller: Caller, addresses: Sequence[str]) -> AsyncIterator[System]:
-    url = f"redis://{addresses[0]}"
+async def on_redis(row: Row, caller: Caller, addresses: Sequence[str], url: str) -> AsyncIterator[System]:
     with redis.from_url(url) as blocking:
         blocking.script_load(GCRA)
 
@@ -109,8 +115,11 @@ async def on_memcached(row: Row, address: str) -> AsyncIterator[System]:
 
 async def measure(row: Row, caller: Caller, running: Servers, rounds: int, seconds: float) -> float:
     """Prints the row, and returns its ratio. The clients are new, so that no row affects the next."""
-    sides = [on_nodes(row, caller, running.nodes), on_redis(row, caller, running.redis)]
-    if row.memcached and not caller.tasks:
+    sides = [
+        on_nodes(row, caller, running.nodes, running.tls),
+        on_redis(row, caller, running.redis, running.redis_url),
+    ]
+    if row.memcached and not (caller.tasks or running.tls):
         sides.append(on_memcached(row, running.memcached))
     async with AsyncExitStack() as stack:
         systems = [await stack.enter_async_context(side) for side in sides]
@@ -123,7 +132,8 @@ async def measure(row: Row, caller: Caller, running: Servers, rounds: int, secon
 
 
 async def table(rows: Sequence[Row], caller: Caller, running: Servers, rounds: int, seconds: float) -> None:
-    memcached = ["ratio to pymemcache"] if not caller.tasks and any(row.memcached for row in rows) else []
+    has_memcached = not (caller.tasks or running.tls) and any(row.memcached for row in rows)
+    memcached = ["ratio to pymemcache"] if has_memcached else []
     turns.print_header(caller.title, "operation", "Redis", *turns.COLUMNS, *memcached)
     ratios = [await measure(row, caller, running, rounds, seconds) for row in rows]
     print(
@@ -132,11 +142,32 @@ async def table(rows: Sequence[Row], caller: Caller, running: Servers, rounds: i
     )
 
 
+def certificates(folder: Path) -> Tls:
+    authority, ca, pair = trustme.CA(), folder / "ca.pem", folder / "pair.pem"
+    authority.cert_pem.write_to_path(ca)
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pair)
+    return Tls(ca, pair, pair)
+
+
+def redis_with(tls: Tls | None, stack: ExitStack) -> tuple[str, str]:
+    """Starts Redis. Returns its plain address, and the URL for the callers."""
+    if tls is None:
+        address = stack.enter_context(servers.redis())
+        return address, f"redis://{address}"
+    plain, secure = servers.free_ports(2)
+    flags = {"port": secure, "ca-cert-file": tls.ca, "cert-file": tls.cert, "key-file": tls.key}
+    options = [text for name, value in flags.items() for text in (f"--tls-{name}", str(value))]
+    query = urlencode({"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key})
+    address = stack.enter_context(servers.redis(port=plain, options=options))
+    return address, f"rediss://127.0.0.1:{secure}?{query}"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--only", nargs="+", default=["*"], help="names of rows, with * as a wildcard")
     parser.add_argument("--callers", nargs="+", choices=CALLERS, default=list(CALLERS))
     parser.add_argument("--replicated", action="store_true", help="writes to 3 nodes, and to Redis with WAIT")
+    parser.add_argument("--tls", action="store_true", help="with certificates on both sides")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=float, default=0.03, help="of each turn")
     options = parser.parse_args()
@@ -147,11 +178,13 @@ def main() -> None:
     if not redis.utils.HIREDIS_AVAILABLE:
         raise BenchmarkImpossible("hiredis is not installed")
     with ExitStack() as stack:
-        nodes = stack.enter_context(cluster(ROOT, 3 if options.replicated else 1))
-        addresses = [stack.enter_context(servers.redis())]
+        tls = certificates(Path(stack.enter_context(TemporaryDirectory()))) if options.tls else None
+        nodes = stack.enter_context(cluster(ROOT, 3 if options.replicated else 1, tls=tls))
+        primary, url = redis_with(tls, stack)
+        addresses = [primary]
         if options.replicated:
             addresses.append(stack.enter_context(servers.redis_replica(addresses[0])))
-        running = Servers(nodes, addresses, stack.enter_context(servers.memcached()))
+        running = Servers(nodes, addresses, stack.enter_context(servers.memcached()), tls, url)
         gc.freeze()  # A full collection of the imported modules would take as long as a turn.
         for name in options.callers:
             uvloop.run(table(rows, CALLERS[name], running, options.rounds, options.seconds))
