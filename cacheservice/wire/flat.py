@@ -42,7 +42,10 @@ _MAX_I64: Final = (1 << 63) - 1
 
 
 class FlatRequest:
-    """The fields of a FlatRequest in cache.proto. Its reader checks only their encoding, not their bounds."""
+    """The fields of a FlatRequest. FlatKind in cache.proto says what they mean for each operation.
+
+    Its reader checks only their encoding, not their bounds.
+    """
 
     def __init__(
         self,
@@ -128,7 +131,7 @@ def request_from_proto(sent: pb.FlatRequest) -> FlatRequest:
 
 
 class FlatResponse:
-    """The fields of a FlatResponse in cache.proto."""
+    """The fields of a FlatResponse. FlatKind in cache.proto says what they mean for each operation."""
 
     def __init__(
         self,

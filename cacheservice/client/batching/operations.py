@@ -1,4 +1,7 @@
-"""The operations on one key. Each checks its arguments, and reads its result from either form."""
+"""The operations on one key, each of which checks its arguments.
+
+An operation travels alone (`flat_result`), in columns (`batch`), or in a list (`fill` and `result`).
+"""
 
 from __future__ import annotations
 
@@ -108,6 +111,7 @@ class Set(Operation):
         return WriteBatch([self.key], [self.value], [self.ttl_ms], [self.first], callers, deadlines)
 
     def fill(self, message: pb.KeyOperation) -> None:
+        """Describes a write `if_absent`; others travel as columns."""
         request = message.set
         request.key, request.value, request.if_absent = self.key, self.value, True
         request.ttl_seconds, request.stale_seconds = self.ttl_ms / 1_000, self.first / 1_000
