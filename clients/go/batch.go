@@ -244,12 +244,16 @@ func (s *stream) send(b *batch, expires time.Time) error {
 		return nil
 	}
 	b.seal()
-	if err := s.exchange.Send(b.request(expires, s.clock)); err == nil {
+	request := b.request(expires, s.clock)
+	if err := s.exchange.Send(request); err == nil {
 		b.expires = expires
 	} else if err != io.EOF { // After EOF, Recv tells why.
 		return err
 	}
 	response, err := s.exchange.Recv()
+	if flat := request.GetFlat(); err == nil && flat != nil {
+		err = b.unflatten(flat, response)
+	}
 	if err != nil {
 		return err
 	}
@@ -284,6 +288,9 @@ func (b *batch) withdraw(row int) bool {
 
 func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
 	timeout := uint32(max(1, time.Until(expires).Milliseconds()))
+	if flat := b.flatten(timeout, clock.at(expires)); flat != nil {
+		return &pb.ExchangeRequest{Batch: &pb.ExchangeRequest_Flat{Flat: flat}}
+	}
 	request := &pb.ExchangeRequest{TimeoutMs: timeout, Traceparents: b.traceparents}
 	switch b.kind {
 	case getColumns, leasedGetColumns:
@@ -297,7 +304,7 @@ func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
 		columns := &pb.SetColumns{Keys: b.keys}
 		for _, operation := range b.operations {
 			columns.Values = append(columns.Values, operation.GetSet().Value)
-			columns.TtlMs = append(columns.TtlMs, uint64(duration(operation.GetSet().TtlSeconds).Milliseconds()))
+			columns.TtlMs = append(columns.TtlMs, milliseconds(operation.GetSet().TtlSeconds))
 		}
 		request.Batch = &pb.ExchangeRequest_Set{Set: columns}
 	default:

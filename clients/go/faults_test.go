@@ -259,7 +259,7 @@ func TestLoadsOfManyKeysAreAwaitedInBatches(t *testing.T) {
 			callers.Go(func() { f.equal(must(f.other.GetOrLoad(f.ctx, key, returning("a", nil))), "a") })
 		}
 		time.Sleep(time.Second / 2)
-		f.equal(n.last.Load().GetOperations() != nil, true)
+		f.equal(n.last.Load().GetOperations() != nil || n.last.Load().GetFlat().GetKind() == pb.FlatKind_FLAT_KIND_KEY_RPC, true)
 		f.client.Close()
 		callers.Wait()
 	})

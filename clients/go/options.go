@@ -136,3 +136,5 @@ func seconds(d time.Duration) float64 {
 func duration(seconds float64) time.Duration {
 	return time.Duration(math.Round(seconds*1_000)) * time.Millisecond
 }
+
+func milliseconds(seconds float64) uint64 { return uint64(duration(seconds).Milliseconds()) }

@@ -121,6 +121,11 @@ func (s *service) Exchange(stream pb.CacheService_ExchangeServer) error {
 		if err != nil || s.down.Load() {
 			return nil // Like a node that drains.
 		}
+		if flat := request.GetFlat(); flat != nil {
+			if request, err = asBatch(flat); err != nil {
+				return err
+			}
+		}
 		if err := stream.Send(s.exchange(request)); err != nil {
 			return err
 		}
