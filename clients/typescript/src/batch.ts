@@ -2,6 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import { hasValue, leasedRead, type Call, type Request } from "./call.js";
+import { flatten, unflatten } from "./flat.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 
 const MAX_TRACES = 16;
@@ -15,6 +16,8 @@ export class Batch {
   readonly bytes: number = 0;
   /** Whether the calls have gone on without the response. */
   isExpired = false;
+  /** The kind of the flat request, if the batch was sent as one. */
+  #flatKind?: pb.FlatKind;
 
   constructor(
     readonly calls: Call[],
@@ -39,12 +42,27 @@ export class Batch {
     return Array.from(groups.values(), (group) => new Batch(group, now));
   }
 
+  /** Like `request`, but flat. Returns undefined unless the batch is one first attempt that has a flat form. */
+  flatRequest(batchId: bigint, deadlineMs: number): pb.FlatRequest | undefined {
+    const [call] = this.calls;
+    if (this.calls.length > 1 || call.error || call.firstBatch || call.traceparent) return undefined;
+    const flat = flatten(call);
+    if (!flat) return undefined;
+    this.#flatKind = flat.kind;
+    flat.batchId = batchId;
+    flat.timeoutMs = this.#timeoutMs;
+    if (call.request.kind === "get" || call.request.kind === "lease") return flat;
+    flat.requestId = this.#identify();
+    flat.deadlineMs = BigInt(deadlineMs);
+    return flat;
+  }
+
   /** Builds the request, and gives new writes their request ids. `deadlineMs` is the expiry on the node's clock. */
   request(batchId: bigint, deadlineMs: number): pb.ExchangeRequest {
-    const { calls, sentAt } = this;
+    const { calls } = this;
     const { kind } = calls[0].request;
     const keys = calls.map((call) => call.key);
-    const timeoutMs = Math.max(1, Math.floor(this.expiresAt - sentAt));
+    const timeoutMs = this.#timeoutMs;
     const traces = new Set<string>();
     for (const { traceparent } of calls) if (traceparent && traces.size < MAX_TRACES) traces.add(traceparent);
     const request = pb.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces] });
@@ -60,6 +78,18 @@ export class Batch {
     } else {
       request.operations = { operations: calls.map((call) => this.#operation(call, timeoutMs)) };
     }
+    request.attempt = { requestId: this.#identify(), retryWindowMs: 0, timeoutMs };
+    request.deadlineMs = BigInt(deadlineMs);
+    return request;
+  }
+
+  get #timeoutMs(): number {
+    return Math.max(1, Math.floor(this.expiresAt - this.sentAt));
+  }
+
+  /** Gives new calls their request ids. Returns that of the first row. */
+  #identify(): bigint {
+    const { calls, sentAt } = this;
     const first = { requestId: nextRequestId, sentAt };
     nextRequestId += BigInt(calls.length);
     calls.forEach((call, row) => {
@@ -67,9 +97,7 @@ export class Batch {
       call.firstBatch = first;
       call.firstRow = row;
     });
-    request.attempt = { requestId: first.requestId, retryWindowMs: 0, timeoutMs };
-    request.deadlineMs = BigInt(deadlineMs);
-    return request;
+    return first.requestId;
   }
 
   /** Returns the call as an operation. A retry carries its own attempt, which overrides the batch's. */
@@ -89,7 +117,8 @@ export class Batch {
   }
 
   /** Returns each call's result, which is meaningless where the response lists an error. */
-  results({ get, set, operations }: pb.ExchangeResponse): unknown[] {
+  results({ flat, get, set, operations }: pb.ExchangeResponse): unknown[] {
+    if (flat) return [unflatten(this.calls[0], this.#flatKind, flat)];
     const { kind } = this.calls[0].request;
     let results: unknown[] | undefined;
     if (kind === "set") results = set?.versions ?? operations?.results.map((result) => result.set?.version);

@@ -22,6 +22,7 @@ const MAX_RECONNECT_PAUSE_MS = 1000;
 /** One refusal says little, because a load balancer may lead to another node the next time. */
 const FAILURES_UNTIL_DOWN = 4;
 const PENALTY_MS = 1000;
+const NO_FIELDS = pb.ExchangeRequest.create();
 
 /** How a connection reports to its router. */
 export interface Listener {
@@ -170,10 +171,13 @@ export class Connection {
     while (this.#stream && this.#clock && this.#queue.length && !this.#isFull) {
       const now = performance.now();
       const requests = [];
-      for (const batch of Batch.group(this.#takeMessage(now), now)) {
+      const batches = Batch.group(this.#takeMessage(now), now);
+      for (const batch of batches) {
         this.#inFlight.set(++this.#lastBatchId, batch);
         this.#bytesInFlight += batch.bytes;
-        requests.push(batch.request(BigInt(this.#lastBatchId), this.#clock.deadline(batch.expiresAt)));
+        const [batchId, deadlineMs] = [BigInt(this.#lastBatchId), this.#clock.deadline(batch.expiresAt)];
+        const flat = batches.length === 1 && batch.flatRequest(batchId, deadlineMs);
+        requests.push(flat ? { ...NO_FIELDS, flat } : batch.request(batchId, deadlineMs));
       }
       if (requests.length) this.#stream.write(Object.assign(requests[0], { more: requests.slice(1) }));
     }

@@ -3,9 +3,14 @@ import { ExchangeResponse, GetResultColumns } from "./generated/cacheservice/v1/
 
 const GET_FIELD = 3;
 
-/** Nodes may send the field `get` in parts. Protobuf requires that they are merged, but ts-proto keeps only the last. */
+/** Decodes a response. The batch id, ring epoch and clock of a flat one are copied to where a batch has them. */
 export function decodeResponse(message: Buffer): ExchangeResponse {
   const response = ExchangeResponse.decode(message);
+  if (response.flat) {
+    const { batchId = 0n, ringEpoch = 0n, clockMs = 0n } = response.flat;
+    return Object.assign(response, { batchId, ringEpoch, clockMs });
+  }
+  // Nodes may send the field `get` in parts. Protobuf requires that they are merged, but ts-proto keeps only the last.
   const parts = field(message, GET_FIELD);
   if (parts.length > 1) response.get = GetResultColumns.decode(Buffer.concat(parts));
   return response;

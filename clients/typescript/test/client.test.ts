@@ -115,7 +115,9 @@ test("a message that its encoder would change is refused", async () => {
   const request = GetRequest.create({ key: "k" });
   await requests.set(key, request);
   expect(await requests.get(key)).toEqual(request);
-  await expect(requests.set(key, { ...request, user_name: "ada" } as GetRequest)).rejects.toThrow("user_name is no field");
+  await expect(requests.set(key, { ...request, user_name: "ada" } as GetRequest)).rejects.toThrow(
+    "user_name is no field",
+  );
   await expect(requests.set(key, [request] as never)).rejects.toThrow("no message");
 });
 

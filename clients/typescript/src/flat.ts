@@ -1,0 +1,114 @@
+// Converts a call that is alone to a FlatRequest, which costs a node less than a batch, and the response to its result.
+
+import { hasValue, leasedRead, type Call } from "./call.js";
+import * as pb from "./generated/cacheservice/v1/cache.js";
+
+/** Nodes gain nothing from a larger flat message. */
+const MAX_FLAT_BYTES = 32 * 1024;
+const EMPTY = Buffer.alloc(0);
+/** The numbers of fields in KeyOperation. */
+const [GET_FIELD, SET_FIELD, DELETE_FIELD, RELEASE_FIELD] = [1n, 2n, 3n, 6n];
+
+/** Returns the call's flat request, if it has one. Every field is set, or a node would need its protobuf parser. */
+export function flatten({ key, request, bytes }: Call): pb.FlatRequest | undefined {
+  if (bytes >= MAX_FLAT_BYTES) return undefined;
+  let fields: pb.FlatRequest | undefined;
+  if (request.kind === "get") fields = { kind: pb.FlatKind.GET };
+  else if (request.kind === "lease") fields = { kind: pb.FlatKind.GET_OR_LEASE };
+  else if (request.kind === "operation") fields = fieldsOf(request.operation);
+  else if (request.kind === "set")
+    fields = {
+      kind: pb.FlatKind.SET,
+      value: request.value,
+      ttlMs: BigInt(request.ttlMs),
+      first: BigInt(request.staleMs),
+    };
+  if (!fields) return undefined;
+  const { kind, ttlMs = 0n, first = 0n, second = 0n, third = 0n, value = EMPTY } = fields;
+  return { batchId: 0n, timeoutMs: 0, deadlineMs: 0n, requestId: 0n, kind, ttlMs, first, second, third, key, value };
+}
+
+function fieldsOf(operation: pb.KeyOperation): pb.FlatRequest | undefined {
+  const { get, set, delete: deletion, touch, increment, rateLimit, release } = operation;
+  if (get) return rpc(GET_FIELD, pb.GetRequest, get);
+  if (release) return rpc(RELEASE_FIELD, pb.ReleaseLeaseRequest, release);
+  if (set) {
+    const { key, value, ttlSeconds, staleSeconds, ifAbsent, ...others } = set;
+    if (!ifAbsent || !Object.values(others).every(isUnset)) return rpc(SET_FIELD, pb.SetRequest, set);
+    return { kind: pb.FlatKind.SET_IF_ABSENT, value, ttlMs: ms(ttlSeconds), first: ms(staleSeconds) };
+  }
+  if (deletion) {
+    return deletion.ifVersion === undefined
+      ? { kind: pb.FlatKind.DELETE }
+      : rpc(DELETE_FIELD, pb.DeleteRequest, deletion);
+  }
+  if (touch) return { kind: pb.FlatKind.TOUCH, ttlMs: ms(touch.ttlSeconds) };
+  if (increment) {
+    const { delta, initial, ifPresent, ttlSeconds } = increment;
+    return {
+      kind: pb.FlatKind.INCREMENT,
+      ttlMs: ms(ttlSeconds),
+      first: delta,
+      second: initial,
+      third: BigInt(ifPresent),
+    };
+  }
+  if (rateLimit) {
+    const { limit, burst = limit, cost = 1, periodSeconds } = rateLimit;
+    const [first, second, third] = [limit, burst, cost].map(BigInt);
+    return { kind: pb.FlatKind.RATE_LIMIT, ttlMs: ms(periodSeconds), first, second, third };
+  }
+  return undefined;
+}
+
+function rpc<T>(field: bigint, type: { encode(request: T): { finish(): Uint8Array } }, request: T): pb.FlatRequest {
+  return { kind: pb.FlatKind.KEY_RPC, first: field, value: Buffer.from(type.encode(request).finish()) };
+}
+
+function isUnset(field: unknown): boolean {
+  return !field || (field as { length?: number }).length === 0;
+}
+
+function ms(seconds: number): bigint {
+  return BigInt(Math.round(seconds * 1000));
+}
+
+/** Returns the result that the call would have in a batch. `kind` is that of its flat request. */
+export function unflatten({ request }: Call, kind: pb.FlatKind | undefined, response: pb.FlatResponse): unknown {
+  const { outcome = 0, version = 0n, value = EMPTY } = response;
+  if (kind === pb.FlatKind.GET) return hasValue(outcome) ? value : undefined;
+  if (kind === pb.FlatKind.GET_OR_LEASE) return leasedRead(outcome, value);
+  if (kind === pb.FlatKind.SET) return version;
+  if (!kind || request.kind !== "operation") throw new RangeError("the request was not flat");
+  return kind === pb.FlatKind.KEY_RPC ? rpcResult(request.operation, value) : keyResult(kind, response);
+}
+
+function rpcResult({ get, set, release }: pb.KeyOperation, value: Buffer): pb.KeyResult {
+  if (get) return { get: pb.GetResponse.decode(value) };
+  if (set) return { set: pb.SetResponse.decode(value) };
+  return release ? { release: pb.ReleaseLeaseResponse.decode(value) } : { delete: pb.DeleteResponse.decode(value) };
+}
+
+function keyResult(kind: pb.FlatKind, response: pb.FlatResponse): pb.KeyResult {
+  const { outcome = 0, version = 0n, first = 0n, second, third } = response;
+  switch (kind) {
+    case pb.FlatKind.SET_IF_ABSENT:
+      return { set: pb.SetResponse.create({ outcome, version, replicas: Number(first) }) };
+    case pb.FlatKind.DELETE:
+      return { delete: pb.DeleteResponse.create({ outcome, version }) };
+    case pb.FlatKind.TOUCH:
+      return { touch: pb.TouchResponse.create({ outcome, version }) };
+    case pb.FlatKind.INCREMENT:
+      return { increment: pb.IncrementResponse.create({ value: first, version, notFound: !version }) };
+    default:
+      return {
+        rateLimit: pb.RateLimitResponse.create({
+          allowed: outcome === 1,
+          remaining: Number(first),
+          retryAfterSeconds: Number(second) / 1000,
+          resetAfterSeconds: Number(third) / 1000,
+          version,
+        }),
+      };
+  }
+}

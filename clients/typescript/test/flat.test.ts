@@ -1,0 +1,82 @@
+import { randomUUID } from "node:crypto";
+import { BasicTracerProvider } from "@opentelemetry/sdk-trace-base";
+import { expect, onTestFinished, test, vi } from "vitest";
+import { Batch } from "../src/batch.js";
+import { Call, Effect } from "../src/call.js";
+import * as pb from "../src/generated/cacheservice/v1/cache.js";
+import { Client, type ClientOptions } from "../src/index.js";
+import { TARGET, timeoutMs } from "./cluster.js";
+
+const HOUR_MS = 3_600_000;
+const hours = (ms = 0) => Math.round(ms / HOUR_MS);
+
+/** Makes calls of all kinds, one at a time, and returns their results. */
+async function run(options: ClientOptions): Promise<unknown[]> {
+  const [cache, key] = [new Client(TARGET, { timeoutMs, ...options }), `ts:${randomUUID()}`];
+  onTestFinished(() => cache.close());
+  const set = async (value: string, options = {}) => {
+    const version = await cache.set(key, value, options);
+    const entry = await cache.getEntry(key);
+    return [entry?.value, entry?.version === version, hours(entry?.ttlMs)];
+  };
+  const take = async () => {
+    const taken = await cache.rateLimit(`${key}:bucket`, { limit: 1, periodMs: HOUR_MS, burst: 5, cost: 3 });
+    return [taken.allowed, taken.remaining, hours(taken.retryAfterMs), hours(taken.resetAfterMs)];
+  };
+  return [
+    await cache.get(key),
+    await cache.touch(key, HOUR_MS),
+    await set("a", { ttlMs: HOUR_MS, staleMs: 5 * HOUR_MS }),
+    await cache.get(key),
+    await cache.touch(key, 2 * HOUR_MS),
+    await set("b", { ifAbsent: true }),
+    await cache.delete(key, { ifVersion: 1n }),
+    await cache.delete(key),
+    await cache.delete(key),
+    await set("c", { ifAbsent: true, ttlMs: 3 * HOUR_MS, staleMs: HOUR_MS }),
+    await cache.getOrLoad(key, () => "unused"),
+    await cache.increment(key).catch((error) => error.reason),
+    await set("d".repeat(40_000)),
+    await cache.get(key),
+    await cache.delete(key),
+    await set("e", { ifAbsent: true, tags: [key] }),
+    await cache.invalidateTag(key),
+    await cache.increment(key, -5, { initial: 2, ttlMs: HOUR_MS }),
+    await set("f", { ifAbsent: true }),
+    await take(),
+    await take(),
+    await cache.getOrLoad(`${key}:load`, () => "g"),
+    await cache.get(`${key}:load`),
+  ];
+}
+
+test("lone calls are flat, and have the results of batches", async () => {
+  const encode = vi.spyOn(pb.FlatRequest, "encode");
+  onTestFinished(() => encode.mockRestore());
+  const inBatches = await run({ tracerProvider: new BasicTracerProvider() }); // A trace needs a batch.
+  expect(encode).not.toHaveBeenCalled();
+  expect(await run({})).toEqual(inBatches);
+  const kinds = new Set(encode.mock.calls.map(([request]) => pb.FlatKind[request.kind!]));
+  expect([...kinds].sort().join(" ")).toBe(
+    "DELETE GET GET_OR_LEASE INCREMENT KEY_RPC RATE_LIMIT SET SET_IF_ABSENT TOUCH",
+  );
+});
+
+function lone(operation: pb.KeyOperation): Call[] {
+  return [new Call("k", { kind: "operation", operation }, Effect.Once, 1000, undefined, vi.fn(), vi.fn())];
+}
+
+test("a flat request has every field, and its retry is a batch with the same request id", () => {
+  const calls = lone({ delete: pb.DeleteRequest.create({ key: "k" }) });
+  const flat = new Batch(calls, 0).flatRequest(1n, 1)!;
+  expect(pb.FlatRequest.encode(flat).finish()).toHaveLength(75);
+  const retry = new Batch(calls, 1);
+  expect(retry.flatRequest(2n, 1)).toBeUndefined();
+  expect(retry.request(2n, 1).operations?.operations[0].delete?.attempt?.requestId).toBe(flat.requestId);
+});
+
+test("a lock keeps its exact time to live", () => {
+  const set = pb.SetRequest.create({ key: "k", ifAbsent: true, exactTtl: true });
+  const flat = new Batch(lone({ set }), 0).flatRequest(1n, 1)!;
+  expect(pb.SetRequest.decode(flat.value!).exactTtl).toBe(true);
+});
