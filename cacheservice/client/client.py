@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 from weakref import WeakSet
 
-from cacheservice.client.aio.driver import AsyncioDriver
+from cacheservice.client.aio.driver import AsyncioDriver, CancellableCalls
 from cacheservice.client.batching.abandoned import AbandonedCall
 from cacheservice.client.batching.batch import (
     LeasedCopyBatch,
@@ -176,6 +176,7 @@ class Client(Commands[Value]):
         self._has_telemetry = telemetry
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsaved: UnsavedValues[WriteBehind] = UnsavedValues()
+        self._cancellable = CancellableCalls()
         self._reset()
 
     def _reset(self) -> None:
@@ -568,7 +569,7 @@ class Client(Commands[Value]):
         is unknown. Raises the writer's exceptions. If the old value cannot be removed from the cache, raises
         that error without calling the writer. If cancelled after that, removes the key before later writes.
         """
-        with self._telemetry.parent_span("write_through"):
+        with self._telemetry.parent_span("write_through"), self._cancellable:
             options = load_options(ttl, stale, stale_if_error, 0, tags)
             await self._loading().write(checked_key(key), value, writer, options, self)
 
@@ -678,7 +679,8 @@ class Client(Commands[Value]):
             return None  # Its thread was interrupted before the request could be sent.
         with self._telemetry.span(name_of(pop.request)), self._writing((key,)):
             response: Any = router.execute(RpcOperation(NonIdempotentBatch, key, pop.request))
-            await self._pops.track(pop, response)
+            with self._cancellable:
+                await self._pops.track(pop, response)
             return response.result()
 
     async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
@@ -753,7 +755,7 @@ class Client(Commands[Value]):
         if self._is_closed:
             raise Unavailable("the client is closed")
         if self._opened is None:
-            self._driver = AsyncioDriver(self.nodes, self._watch)
+            self._driver = AsyncioDriver(self.nodes, self._watch, self._cancellable)
             self._opened = Router(
                 self.nodes,
                 self._driver,
@@ -816,6 +818,16 @@ class Client(Commands[Value]):
         self._rebind()
         self._start_watching()
         return await super()._call(rpc, **options)
+
+    async def _call_irrevocable(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], *, idempotent: bool, first: str | None = None
+    ) -> Any:
+        with self._cancellable:
+            return await super()._call_irrevocable(rpc, idempotent=idempotent, first=first)
+
+    async def _execute_unary(self, operation: RpcOperation, extra_seconds: float) -> Any:
+        with self._cancellable:
+            return await super()._execute_unary(operation, extra_seconds)
 
     async def _attempt(
         self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], node: NodeStubs, timeout: float

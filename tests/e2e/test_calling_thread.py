@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from types import FrameType
@@ -21,10 +21,12 @@ import pytest
 
 import cacheservice
 from cacheservice import JsonCodec, SyncClient
-from cacheservice.errors import LoadFailed
+from cacheservice.client.sync import driver, session
+from cacheservice.errors import LoadFailed, OutcomeUnknown
 from cacheservice.testing import ProcessCluster
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e.test_sync_client import run
+from tests.unit.client.lone import prepare_lone_call
 
 KEYS = [f"lone:{number}" for number in range(50)]
 TIMEOUT = 30
@@ -137,14 +139,17 @@ PACKAGE = str(Path(cacheservice.__file__).parent)
 
 
 def at_each_line(
-    work: Callable[[], object], interrupt: Callable[[], object], step: int = 1
+    work: Callable[[], object],
+    interrupt: Callable[[], object],
+    step: int = 1,
+    files: tuple[str, ...] = (PACKAGE,),
 ) -> Iterator[None]:
     """Repeats `work`, and calls `interrupt` before another of our lines each time. Yields after each run."""
     left = 0
 
     def trace(frame: FrameType, event: str, _: object) -> Callable[..., Any] | None:
         nonlocal left
-        if not frame.f_code.co_filename.startswith(PACKAGE) or frame.f_code.co_name == "<genexpr>":
+        if not frame.f_code.co_filename.startswith(files) or frame.f_code.co_name == "<genexpr>":
             return None
         # Unlike a signal, a trace function can raise just before `__exit__`, which leaves a lock held.
         if linecache.getline(frame.f_code.co_filename, frame.f_lineno).lstrip().startswith("with "):
@@ -251,6 +256,111 @@ def test_a_signal_handler_may_use_the_client_amid_a_call(cache: SyncClient, nest
     assert totals == list(range(1, len(totals) + 1))
 
 
+SESSION = (session.__file__, driver.__file__)
+each_end = pytest.mark.parametrize("is_handed_over", [False, True], ids=["answered", "handed over"])
+
+
+@interrupts
+@each_end
+def test_an_interrupted_lone_write_is_applied_at_most_once_and_not_later(
+    cache: SyncClient, is_handed_over: bool
+) -> None:
+    def begin() -> SyncClient:
+        """An abandoned write keeps its client from the short way until the timeout."""
+        client: SyncClient = SyncClient(cache.target, timeout=TIMEOUT, routing="proxy")
+        prepare_lone_call(client, is_handed_over=is_handed_over)
+        return client
+
+    cache.delete("lone:once")
+    lone = begin()
+
+    def increment() -> None:
+        lone.incr("lone:once")
+
+    for _ in at_each_line(increment, ring, 1 + is_handed_over, SESSION):
+        with lone:
+            assert [lone.incr("lone:once", 10) for _ in range(2)] in ([10, 20], [11, 21])
+            assert lone.delete("lone:once")
+        assert cache.get("lone:once") is None
+        lone = begin()
+    lone.close()
+    gc.collect()
+
+
+@interrupts
+@each_end
+def test_an_interrupted_lone_pop_loses_nothing(cache: SyncClient, is_handed_over: bool) -> None:
+    jobs, popped = cache.list("lone:jobs"), []
+    cache.delete("lone:jobs")
+    jobs.push(b"1", b"2")
+    prepare_lone_call(cache, is_handed_over=is_handed_over)
+    for _ in at_each_line(lambda: popped.extend(jobs.pop().elements), ring, 1, SESSION):
+        if popped:
+            jobs.push(popped.pop())
+        assert jobs.range() == [b"1", b"2"]
+        prepare_lone_call(cache, is_handed_over=is_handed_over)
+    gc.collect()
+
+
+@each_end
+def test_a_signal_handler_may_read_amid_a_lone_call(cache: SyncClient, is_handed_over: bool) -> None:
+    def get() -> None:
+        assert cache.get(KEYS[0]) == KEYS[0].encode()
+
+    totals: list[int] = []
+    cache.delete("lone:count")
+    prepare_lone_call(cache, is_handed_over=is_handed_over)
+    for _ in at_each_line(lambda: totals.append(cache.incr("lone:count")), get, 3, SESSION):
+        prepare_lone_call(cache, is_handed_over=is_handed_over)
+    assert totals == list(range(1, len(totals) + 1))
+
+
+@contextmanager
+def on_entering(function: str, interrupt: Callable[[], object]) -> Iterator[None]:
+    """Calls `interrupt` when a function of this name first begins, as Python does with a signal handler."""
+
+    def trace(frame: FrameType, *_: object) -> None:
+        if frame.f_code.co_name == function:
+            sys.settrace(None)
+            interrupt()
+
+    sys.settrace(trace)
+    try:
+        yield
+    finally:
+        sys.settrace(None)
+
+
+def test_close_waits_for_a_lone_call_that_is_handed_over(cache: SyncClient) -> None:
+    closed = prepare_lone_call(cache, is_handed_over=True)
+    with on_entering("is_only_one_ready", cache.close):
+        assert cache.get(KEYS[0]) == KEYS[0].encode()
+    assert not closed._wakeup, "the call has connected again"
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+@pytest.mark.parametrize("function", ["flat_message", "is_only_one_ready", "take_flat"])
+def test_a_child_that_returns_into_a_lone_call_leaves_the_answer_to_its_parent(
+    cache: SyncClient, function: str
+) -> None:
+    children: list[int] = []
+    cache.delete("lone:count")
+    for expected in count(1):  # On a busy machine, a call may be handed over before it gets there.
+        prepare_lone_call(cache)
+        outcome: object
+        try:
+            with on_entering(function, lambda: children.append(os.fork())):
+                outcome = cache.incr("lone:count")
+        except BaseException as error:
+            outcome = error
+        if children == [0]:
+            os._exit(not isinstance(outcome, OutcomeUnknown))
+        assert outcome == expected
+        if children:
+            break
+    assert os.waitpid(children[0], 0)[1] == 0
+
+
 def test_the_calls_that_interrupt_a_leader_share_a_session(cache: SyncClient) -> None:
     """A connection for each finalizer of a garbage collection would hold up the followers for long."""
     inspect = cache._commands._inspect
@@ -259,10 +369,10 @@ def test_the_calls_that_interrupt_a_leader_share_a_session(cache: SyncClient) ->
 
 
 def test_close_does_not_fail_behind_a_stuck_leader(cache: SyncClient) -> None:
-    session = cache._commands._sessions.current()
-    session.is_retired = True
+    stuck = cache._commands._sessions.current()
+    stuck.is_retired = True
     cache.close()
-    session.retire()
+    stuck.retire()
 
 
 CLIENT = """

@@ -214,6 +214,56 @@ except Unavailable:
     print("done")
 """
 
+LONE_GREENLETS = """
+from gevent import monkey
+monkey.patch_all()
+import sys
+import gevent
+from cacheservice import SyncClient
+from tests.unit.client.lone import prepare_lone_call
+
+def begin(call, *arguments):
+    gevent.spawn(prepare_lone_call, cache).get()
+    lone = gevent.spawn(call, *arguments)
+    gevent.sleep(0)
+    return lone
+
+with SyncClient(sys.argv[1:], timeout=30) as cache:
+    cache.delete("gevent:count")
+    first = begin(cache.incr, "gevent:count")
+    assert (gevent.spawn(cache.incr, "gevent:count").get(), first.get()) == (2, 1)
+    begin(cache.get, "gevent:count").kill()
+    assert gevent.spawn(cache.get, "gevent:missing").get() is None
+    begin(cache.set, "gevent:count", b"abandoned").kill()
+    gevent.spawn(cache.set, "gevent:count", b"later", ttl=60).get()
+    assert cache.get("gevent:count") == b"later"
+print("done")
+"""
+
+FORK_OF_A_LOOP = """
+import asyncio, os, sys
+from cacheservice import Client
+
+async def read_alone():
+    for _ in range(3):
+        assert await cache.get("fork:parent") == b"parent"
+
+cache = Client(sys.argv[1], timeout=30, routing="proxy")
+with asyncio.Runner() as parent:
+    parent.run(cache.set_many({"fork:parent": b"parent", "fork:child": b"child"}, ttl=600))
+    parent.run(read_alone())
+    if not os.fork():
+        try:
+            asyncio.run(cache.get("fork:child"))
+        except RuntimeError:
+            os._exit(0)
+        os._exit(1)
+    assert os.wait()[1] == 0
+    parent.run(read_alone())
+    parent.run(cache.close())
+print("done")
+"""
+
 GEVENT_AND_ASYNCIO = """
 from gevent import monkey
 monkey.patch_all()
@@ -263,8 +313,26 @@ print("done")
 
 @pytest.mark.parametrize(
     "script",
-    [FORK_IN_A_LOADER, FORK_AMID_A_READ, FORK_BEHIND_PYTHONS_BACK, GEVENT, GEVENT_AND_ASYNCIO, LOOPS],
-    ids=["fork", "fork amid a read", "fork behind Python's back", "gevent", "gevent and asyncio", "loops"],
+    [
+        FORK_IN_A_LOADER,
+        FORK_AMID_A_READ,
+        FORK_BEHIND_PYTHONS_BACK,
+        FORK_OF_A_LOOP,
+        GEVENT,
+        LONE_GREENLETS,
+        GEVENT_AND_ASYNCIO,
+        LOOPS,
+    ],
+    ids=[
+        "fork",
+        "fork amid a read",
+        "fork behind Python's back",
+        "fork of a loop",
+        "gevent",
+        "lone greenlets",
+        "gevent and asyncio",
+        "loops",
+    ],
 )
 def test_in_a_process_of_its_own(shared_cluster: ProcessCluster, script: str) -> None:
     done = run(script, *shared_cluster.addresses)

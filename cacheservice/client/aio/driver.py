@@ -23,13 +23,30 @@ from cacheservice.util.futures import UPKEEP
 _log = logging.getLogger(__name__)
 
 
+class CancellableCalls:
+    """Counts the calls in progress that make later writes wait if they are cancelled. Each is a `with` block.
+
+    A cancelled task tells the router only in its next turn. Until then, no write may be sent.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def __enter__(self) -> None:
+        self.count += 1
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self.count -= 1
+
+
 class AsyncioDriver(Driver):
     """Keeps a connection to every node open. Must be created in a running event loop."""
 
-    def __init__(self, nodes: Nodes, watch: TopologyWatch) -> None:
+    def __init__(self, nodes: Nodes, watch: TopologyWatch, cancellable: CancellableCalls) -> None:
         self._loop = asyncio.get_running_loop()
         self._nodes = nodes
         self._watch = watch
+        self._cancellable = cancellable
         self._tasks: set[asyncio.Task[None]] = set()
 
     def time(self) -> float:
@@ -42,7 +59,7 @@ class AsyncioDriver(Driver):
         self._loop.call_later(seconds, callback)
 
     def link(self, stream: NodeStream) -> Link:
-        link = AsyncioLink(stream, self._nodes.at(stream.address))
+        link = AsyncioLink(stream, self._nodes.at(stream.address), self._cancellable)
         self._tasks.add(link.task)
         link.task.add_done_callback(self._tasks.discard)
         return link
@@ -58,8 +75,9 @@ class AsyncioDriver(Driver):
 class AsyncioLink(Link):
     """A connection that a task reopens whenever it ends."""
 
-    def __init__(self, stream: NodeStream, stubs: NodeStubs) -> None:
+    def __init__(self, stream: NodeStream, stubs: NodeStubs, cancellable: CancellableCalls) -> None:
         self.stream = stream
+        self._cancellable = cancellable
         self.call: ClientCall | None = None
         self.is_wanted = asyncio.Event()
         """Set to cut the reconnect backoff short."""
@@ -71,6 +89,10 @@ class AsyncioLink(Link):
 
     def is_blocked(self) -> bool:
         return self.call is None or self.call.stream.is_blocked
+
+    def may_send_now(self) -> bool:
+        # Another loop may run in a forked child, which shares the socket, or after this one has closed it.
+        return asyncio.get_running_loop() is self._loop and not (self._cancellable.count or self.is_blocked())
 
     def schedule_flush(self, *, after_callers: bool) -> None:
         if self.call is None:

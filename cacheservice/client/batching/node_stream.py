@@ -72,6 +72,10 @@ class Link(ABC):
         """Whether the connection takes no message. The link calls the stream's `wake` when it does again."""
 
     @abstractmethod
+    def may_send_now(self) -> bool:
+        """Whether the current caller may send a message itself, instead of leaving that to `flush`."""
+
+    @abstractmethod
     def send(self, message: bytes, batches: list[Batch]) -> None:
         """Sends the message, which contains `batches`."""
 
@@ -234,7 +238,7 @@ class NodeStream:
         """Whether a flat message may be sent now: it would overtake no operation, and needs no trace."""
         if not (self.is_idle and self.is_open) or self._is_ending or self._is_traced:
             return False
-        return not self.link.is_blocked()
+        return self.link.may_send_now()
 
     def flat_message(self, operation: Operation, seconds: float, now: float) -> bytes:
         """Gives the operation its ids, and returns its message for an attempt of `seconds` from `now`."""

@@ -303,10 +303,10 @@ class Router(Dispatcher):
     def deadlines(self) -> Deadlines:
         return self._deadlines(self.driver.time() + self._timeout, NONE_TRIED)
 
-    def deadlines_since(self, began: float) -> Deadlines:
-        """Returns the deadlines of an operation that was requested earlier."""
+    def deadlines_since(self, began: float, attempt_seconds: float) -> Deadlines:
+        """Returns the deadlines of an operation that was sent earlier, for an attempt of this length."""
         self._schedule_check()
-        return deadlines_for(began, began + self._timeout, len(self._nodes.addresses))
+        return began + self._timeout, began + attempt_seconds
 
     def place(self, placement: Placement) -> None:
         """Routes later operations by a new ring and its members' addresses."""

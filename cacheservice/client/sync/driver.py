@@ -165,6 +165,10 @@ class BlockingLink(Link):
     def is_blocked(self) -> bool:
         return self._call is None or self._call.stream.is_blocked
 
+    def may_send_now(self) -> bool:
+        call = self._call
+        return call is not None and not call.stream.is_blocked
+
     def schedule_flush(self, *, after_callers: bool) -> None:
         del after_callers
         self._driver.to_flush.append(self)
@@ -193,8 +197,8 @@ class BlockingLink(Link):
         Otherwise `catch_up` must follow. `ring_epoch` is the expected one, or 0 for any.
         """
         connection, call = self._connection, self._call
-        assert connection is not None
-        assert call is not None
+        if connection is None or call is None:
+            return None  # A signal handler has forked the process, and this is the child.
         try:
             connection.advance()
         except ConnectionError as error:

@@ -196,7 +196,7 @@ class Session:
         operation = call.operation
         if operation is None or len(self._calls) > 1 or self._leader.setdefault(_LEADER, call) is not call:
             return False
-        if self._lone is not None or self._queue or self._is_closing or self.is_retired:
+        if self._lone is not None or self._queue or self._is_closing or self.is_retired or call.traceparent:
             return False
         if not (self._is_intact and call.began < self._quiet_until):
             return False
@@ -223,7 +223,7 @@ class Session:
             self._hand_over(call)
             link.catch_up()
             self._driver.flush()
-        self._end_lead()
+        self._end_lead(call)
         return call.future.is_done
 
     def _hand_over(self, call: Call) -> None:
@@ -232,7 +232,8 @@ class Session:
         operation, stream, future = call.operation, call.stream, call.future
         if operation is not None and stream is not None and (future.cancelled() or not future.is_done):
             awaited: Any = future
-            batch = stream.adopt(operation, awaited, self._router.deadlines_since(call.began), call.began)
+            deadlines = self._router.deadlines_since(call.began, self._attempt_seconds)
+            batch = stream.adopt(operation, awaited, deadlines, call.began)
             if batch.request_id:
                 self._sent.setdefault(batch.request_id, batch)
             future.add_done_callback(call.wake)
@@ -302,10 +303,10 @@ class Session:
         if self._sent:
             self._forget_completed()
         self._note_quiet()
-        self._end_lead()
+        self._end_lead(call)
 
-    def _end_lead(self) -> None:
-        if self.is_retired or (self._is_closing and len(self._calls) == 1):
+    def _end_lead(self, call: Call) -> None:
+        if self.is_retired or (self._is_closing and len(self._calls) == 1 and call.future.is_done):
             self._disconnect()
         else:
             self._is_intact = True

@@ -67,7 +67,7 @@ class Sessions:
         thread: int = threading.get_ident()
         session = self._of(thread)
         session.run(call, thread)
-        if call.router is not None and call.began >= self._nodes.refresh_at:
+        if call.router is not None and self._zone is not None and call.began >= self._nodes.refresh_at:
             self.refresh_topology(call.began)
             session.end_quiet()
         return call.future.result()

@@ -31,6 +31,8 @@ class ScriptedNode(CacheServiceServicer):
     def __init__(self, script: Script) -> None:
         self.script = script
         self.requests: list[pb.ExchangeRequest] = []
+        self.flat_requests = 0
+        """How many of the requests came as flat messages."""
         self.released: list[tuple[str, bytes]] = []
         self.may_answer = asyncio.Event()
         self.may_answer.set()
@@ -48,6 +50,7 @@ class ScriptedNode(CacheServiceServicer):
                     await context.write(self._release(request))
                     continue
                 self.requests.append(request)
+                self.flat_requests += sent.HasField("flat")
                 await self.may_answer.wait()
                 answer = self.script(request)
                 if isinstance(answer, CacheServiceError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import partial
@@ -23,12 +23,15 @@ class InThreads:
         self._there = there
         self._threads = threads
 
-    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        def make(*arguments: Any, **options: Any) -> InThreads:
+            return InThreads(getattr(self._there, name)(*arguments, **options), self._threads)
+
         def begin(*arguments: Any, **options: Any) -> asyncio.Future[Any]:
             method = partial(getattr(self._there, name), *arguments, **options)
             return asyncio.get_running_loop().run_in_executor(self._threads, method)
 
-        return begin
+        return make if name in MAKING else begin
 
 
 class Clients:
@@ -49,13 +52,7 @@ class Clients:
         blocking = SyncClient(targets or self._targets, **options)
         self._stack.push_async_callback(asyncio.to_thread, blocking.close)
         plain = InThreads(blocking, self._threads)
-
-        def make(name: str, *arguments: Any, **more: Any) -> Any:
-            if name in MAKING:
-                return InThreads(getattr(blocking, name)(*arguments, **more), self._threads)
-            return getattr(plain, name)(*arguments, **more)
-
-        return make
+        return lambda name, *arguments, **more: getattr(plain, name)(*arguments, **more)
 
     def loader(self, load: Callable[[str], Any]) -> Any:
         """A loader as clients of this kind take it. It does not return before the loop has had a turn."""
