@@ -298,7 +298,7 @@ class _FlatKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatKind.Val
     """
     FLAT_KIND_KEY_RPC: _FlatKind.ValueType  # 10
     """`value` is the serialised request with the field number `first` in KeyOperation, but not `renew` or
-    `collection`. `key` must be that request's key -> `value` is the serialised response.
+    `collection`. It has less than 256 KiB, and `key` is its key -> `value` is the serialised response.
     """
     FLAT_KIND_COLLECTION_RPC: _FlatKind.ValueType  # 11
     """As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first."""
@@ -336,7 +336,7 @@ is remaining, `second` retry_after_ms, `third` reset_after_ms, and `version`.
 """
 FLAT_KIND_KEY_RPC: FlatKind.ValueType  # 10
 """`value` is the serialised request with the field number `first` in KeyOperation, but not `renew` or
-`collection`. `key` must be that request's key -> `value` is the serialised response.
+`collection`. It has less than 256 KiB, and `key` is its key -> `value` is the serialised response.
 """
 FLAT_KIND_COLLECTION_RPC: FlatKind.ValueType  # 11
 """As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first."""

@@ -26,6 +26,7 @@ from cacheservice.rpc.http2.header_reader import HeaderReader
 from cacheservice.rpc.http2.headers import CallStatus, encode_headers, timeout_header, trailers
 from cacheservice.rpc.http2.refused_streams import MANY
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.flat import FlatRequest, FlatResponse, read_request, read_response
 from cacheservice.wire.format import FieldCounter, parse_large
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
 from tests.unit.rpc.http2.test_header_reader import expect, read
@@ -134,3 +135,21 @@ def field_seeds() -> Iterator[bytes]:
     columns = pb.SetColumns(keys=["k"], values=[value], ttl_ms=[1, 300])
     yield b"\0" + single.SerializeToString()
     yield b"\1" + pb.ExchangeRequest(set=columns, more=[pb.ExchangeRequest(set=columns)]).SerializeToString()
+
+
+def read_flat(data: bytes) -> None:
+    """Reads a flat request or response without protobuf. Whatever is accepted must mean the same to it."""
+    readers: list[tuple[Any, Any]] = [
+        (read_request, pb.ExchangeRequest),
+        (read_response, pb.ExchangeResponse),
+    ]
+    for reader, kind in readers:
+        if (found := reader(data)) is not None:
+            fields = kind().flat.DESCRIPTOR.fields_by_name
+            assert kind.FromString(data) == kind(flat={name: getattr(found, name) for name in fields})
+
+
+def flat_seeds() -> Iterator[bytes]:
+    for value in (b"", bytes(200)):
+        yield FlatRequest(pb.FLAT_KIND_SET, "k\N{EURO SIGN}", value, 1_000, -1).serialize()
+        yield FlatResponse(pb.GET_OUTCOME_HIT, value, 1 << 63, -1).serialize(1, 2, 3)

@@ -211,6 +211,17 @@ _MESSAGES: tuple[Message, ...] = (
         get=pb.GetColumns(keys=["a", "b"], lease=pb.LeaseOptions(wait_ms=10)),
         more=[
             pb.ExchangeRequest(batch_id=2, set=pb.SetColumns(keys=["a"], values=[b"1"], ttl_ms=[1_000])),
+            pb.ExchangeRequest(
+                flat=pb.FlatRequest(kind=pb.FLAT_KIND_INCREMENT, key="n", first=2, request_id=1)
+            ),
+            pb.ExchangeRequest(
+                flat=pb.FlatRequest(
+                    kind=pb.FLAT_KIND_KEY_RPC,
+                    key="a",
+                    first=pb.KeyOperation.GET_FIELD_NUMBER,
+                    value=pb.GetRequest(key="a").SerializeToString(),
+                )
+            ),
             pb.ExchangeRequest(batch_id=3, delete=pb.DeleteColumns(keys=["a"])),
             pb.ExchangeRequest(
                 batch_id=4,
@@ -297,5 +308,6 @@ TARGETS = {
     "headers": Target(shortcuts.read_headers, shortcuts.header_seeds),
     "refusals": Target(shortcuts.refuse_calls, shortcuts.refusal_seeds),
     "fields": Target(shortcuts.parse_fields, shortcuts.field_seeds),
+    "flat": Target(shortcuts.read_flat, shortcuts.flat_seeds),
     "resp": Target(resp.parse_commands, resp.seeds),
 }

@@ -34,7 +34,7 @@ from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.peer import key_operation
 from cacheservice.wire import flat
 from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatRequest, FlatResponse
-from cacheservice.wire.format import parse_request
+from cacheservice.wire.format import CHECKED_BYTES, parse_request
 
 _MAX_TTL_MS: Final = round(MAX_TTL_SECONDS * 1_000)
 _MAX_UINT32: Final = 2**32 - 1
@@ -94,6 +94,8 @@ def _rpc(request: FlatRequest, bounds: Bounds) -> Operation:
     rpc = (flat.COLLECTION_RPCS if is_collection else flat.KEY_RPCS).get(request.first)
     if rpc is None:
         raise InvalidArgument.of("first", "the field number of an rpc's request", str(request.first))
+    if len(request.value) >= CHECKED_BYTES:  # Only in a batch are its fields counted step by step.
+        raise InvalidArgument.of("value", f"less than {CHECKED_BYTES} bytes", f"{len(request.value)} bytes")
     sent = parse_request(rpc.request_type.FromString, request.value)
     decoded = collections.decode(sent) if is_collection else key_operation(rpc.field, sent, bounds)
     if decoded.key != request.key:

@@ -488,7 +488,7 @@ const (
 	// is remaining, `second` retry_after_ms, `third` reset_after_ms, and `version`.
 	FlatKind_FLAT_KIND_RATE_LIMIT FlatKind = 9
 	// `value` is the serialised request with the field number `first` in KeyOperation, but not `renew` or
-	// `collection`. `key` must be that request's key -> `value` is the serialised response.
+	// `collection`. It has less than 256 KiB, and `key` is its key -> `value` is the serialised response.
 	FlatKind_FLAT_KIND_KEY_RPC FlatKind = 10
 	// As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first.
 	FlatKind_FLAT_KIND_COLLECTION_RPC FlatKind = 11

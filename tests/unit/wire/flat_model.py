@@ -55,3 +55,47 @@ def _fill(operation: pb.KeyOperation, flat: pb.FlatRequest) -> None:
         case _:
             parent: Any = operation if flat.kind == pb.FLAT_KIND_KEY_RPC else operation.collection
             getattr(parent, parent.DESCRIPTOR.fields_by_number[flat.first].name).MergeFromString(flat.value)
+
+
+def as_batch_response(request: pb.FlatRequest, flat: pb.FlatResponse) -> pb.ExchangeResponse:
+    """Returns the response that `as_batch(request)` gets in the place of this one."""
+    batch = pb.ExchangeResponse(batch_id=flat.batch_id, ring_epoch=flat.ring_epoch, clock_ms=flat.clock_ms)
+    outcome: Any = flat.outcome
+    match request.kind:
+        case pb.FLAT_KIND_GET | pb.FLAT_KIND_GET_NEAREST | pb.FLAT_KIND_GET_OR_LEASE:
+            batch.get.CopyFrom(pb.GetResultColumns(outcomes=[outcome], values=[flat.value]))
+        case pb.FLAT_KIND_SET:
+            assert outcome == pb.SET_OUTCOME_STORED
+            batch.set.CopyFrom(pb.SetResultColumns(versions=[flat.version], replicas=[flat.first]))
+        case pb.FLAT_KIND_DELETE:
+            batch.delete.CopyFrom(pb.DeleteResultColumns(outcomes=[outcome], versions=[flat.version]))
+        case _:
+            _fill_result(batch.operations.results.add(), request, flat)
+    return batch
+
+
+def _fill_result(result: pb.KeyResult, request: pb.FlatRequest, flat: pb.FlatResponse) -> None:
+    outcome: Any = flat.outcome
+    version = flat.version
+    match request.kind:
+        case pb.FLAT_KIND_SET_IF_ABSENT:
+            result.set.CopyFrom(pb.SetResponse(outcome=outcome, version=version, replicas=flat.first))
+            if outcome == pb.SET_OUTCOME_NOT_STORED:
+                result.set.reason = pb.NOT_STORED_REASON_CONDITION
+        case pb.FLAT_KIND_TOUCH:
+            result.touch.CopyFrom(pb.TouchResponse(outcome=outcome, version=version))
+        case pb.FLAT_KIND_INCREMENT:
+            result.increment.CopyFrom(
+                pb.IncrementResponse(value=flat.first, version=version, not_found=not version)
+            )
+        case pb.FLAT_KIND_RATE_LIMIT:
+            response = result.rate_limit
+            response.allowed, response.remaining, response.version = outcome == 1, flat.first, version
+            response.retry_after_seconds = flat.second / 1_000
+            response.reset_after_seconds = flat.third / 1_000
+        case _:
+            operation: Any = as_batch(request).operations.operations[0]
+            parent: Any = result
+            if request.kind == pb.FLAT_KIND_COLLECTION_RPC:
+                operation, parent = operation.collection, result.collection
+            getattr(parent, operation.WhichOneof("operation")).MergeFromString(flat.value)

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import socket
 
 import pytest
@@ -85,3 +86,31 @@ async def test_nothing_is_written_to_a_socket_that_is_lost(
     writer.discard()
     await asyncio.sleep(0)
     assert not written
+
+
+def test_a_direct_write_overtakes_nothing(writer: CorkedWriter, written: list[bytes]) -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        writer.write_directly(ours.fileno(), lambda: len(written))
+        writer.write_now(b"a")
+        writer.cork()
+        writer.write_now(b"b")
+        writer.uncork()
+        writer.write_now(b"c")
+        assert written == [b"b", b"c"]
+        written.clear()
+        writer.discard()
+        writer.write_now(b"d")
+        assert (theirs.recv(10), written) == (b"a", [])
+
+
+def test_the_transport_gets_what_a_socket_does_not_take(writer: CorkedWriter, written: list[bytes]) -> None:
+    ours, theirs = socket.socketpair()
+    data = random.randbytes(1 << 20)
+    with ours, theirs, theirs.makefile("rb") as received:
+        ours.setblocking(False)
+        writer.write_directly(ours.fileno(), int)
+        writer.write_now(data)
+        writer.write_now(b"full")
+        ours.close()
+        assert received.read() + b"".join(written) == data + b"full"

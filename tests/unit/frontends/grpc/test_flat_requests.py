@@ -1,0 +1,247 @@
+"""A flat request has the result and the effect of the batch with its operation."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.message import Message
+
+from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_KEY_BYTES, MAX_TTL_SECONDS
+from cacheservice.testing import LocalCluster
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import collections_pb2 as collections
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.wire import flat
+from cacheservice.wire.flat import MAX_FLAT_BYTES
+from cacheservice.wire.format import CHECKED_BYTES
+from cacheservice.wire.status import from_status
+from tests.unit.frontends.grpc.test_exchange import exchange
+from tests.unit.server.conftest import StartNode
+from tests.unit.server.serving import channel_to
+from tests.unit.wire.flat_model import as_batch, as_batch_response
+
+pytestmark = pytest.mark.usefixtures("transport")
+
+DAY_MS = 86_400_000
+TOO_LONG_MS = int(MAX_TTL_SECONDS * 1_000) + 1
+LARGE = bytes(MAX_FLAT_BYTES)
+MAX_VALUE_BYTES = 2 * MAX_FLAT_BYTES
+
+
+def step(kind: Any, key: str = "k", **fields: Any) -> pb.FlatRequest:
+    return pb.FlatRequest(kind=kind, key=key, **fields)
+
+
+def rpc(request: Any) -> pb.FlatRequest:
+    row = flat.RPC_BY_REQUEST[type(request)]
+    return step(row.kind, request.key, first=row.number, value=request.SerializeToString())
+
+
+READS = [step(flat.GET), step(flat.GET_NEAREST)]
+SUCCESSES = [
+    *READS,
+    step(flat.TOUCH, ttl_ms=DAY_MS),
+    step(flat.DELETE),
+    step(flat.SET, value=b"first", ttl_ms=DAY_MS, first=2 * DAY_MS),
+    *READS,
+    step(flat.GET_OR_LEASE),
+    step(flat.SET_IF_ABSENT, value=b"second"),
+    step(flat.TOUCH, ttl_ms=3 * DAY_MS),
+    step(flat.TOUCH),
+    step(flat.DELETE),
+    step(flat.SET_IF_ABSENT, ttl_ms=DAY_MS, first=2 * DAY_MS),
+    *READS,
+    step(flat.SET, value=LARGE[1:]),
+    *READS,
+    step(flat.SET, "k" * MAX_KEY_BYTES, value=LARGE, ttl_ms=TOO_LONG_MS - 1),
+    step(flat.INCREMENT, "n", first=1, third=1),
+    step(flat.INCREMENT, "n", first=-5, second=2, ttl_ms=DAY_MS),
+    step(flat.INCREMENT, "n", first=3, third=1),
+    *2 * [step(flat.RATE_LIMIT, "r", first=1, second=3, third=2, ttl_ms=DAY_MS)],
+    rpc(pb.SetRequest(key="k", value=b"tagged", tags=["t"], if_present=True)),
+    rpc(pb.GetRequest(key="k")),
+    rpc(pb.TouchRequest(key="k", ttl_seconds=DAY_MS / 1_000)),
+    rpc(pb.DeleteRequest(key="k", if_version=1)),
+    rpc(pb.IncrementRequest(key="n", delta=2)),
+    rpc(pb.RateLimitRequest(key="other", limit=2, period_seconds=DAY_MS / 1_000)),
+    rpc(pb.ReleaseLeaseRequest(key="k", lease_token=b"unknown")),
+    rpc(pb.SetRequest(key="k", absent=True)),
+    *READS,
+    rpc(collections.ListPushRequest(key="list", elements=[b"a", b"b", b"c"])),
+    rpc(collections.ListPopRequest(key="list")),
+    rpc(collections.ListRangeRequest(key="list")),
+]
+IN_THE_FORM_OF_BATCHES = [
+    *2 * [step(flat.GET_OR_LEASE)],
+    step(flat.SET, value=LARGE),
+    *READS,
+    rpc(pb.GetRequest(key="k")),
+    rpc(collections.ListPushRequest(key="list", elements=[b"a", LARGE])),
+    rpc(collections.ListRangeRequest(key="list")),
+    rpc(collections.ListPopRequest(key="list")),
+]
+ERRORS = [
+    *(step(kind, key) for kind in range(flat.GET, flat.KEY_RPC) for key in ("", "\N{EURO SIGN}" * 342)),
+    *(step(kind, ttl_ms=TOO_LONG_MS) for kind in (flat.SET, flat.SET_IF_ABSENT, flat.TOUCH, flat.INCREMENT)),
+    *(step(kind, first=TOO_LONG_MS) for kind in (flat.SET, flat.SET_IF_ABSENT)),
+    *(step(kind, value=bytes(MAX_VALUE_BYTES + 1)) for kind in (flat.SET, flat.SET_IF_ABSENT)),
+    *(step(kind, deadline_ms=1) for kind in (flat.SET, flat.DELETE, flat.INCREMENT)),
+    *(
+        step(flat.RATE_LIMIT, first=limit, second=burst, third=cost, ttl_ms=period)
+        for limit, burst, cost, period in [
+            (0, 1, 1, 1),
+            (1, 0, 0, 1),
+            (1, 1, 2, 1),
+            (1, 1, 1, 0),
+            (1, 1, 1, TOO_LONG_MS),
+        ]
+    ),
+    step(flat.INCREMENT, "n", first=2**63 - 1, second=1),
+    step(flat.INCREMENT, "text", first=1),
+    step(flat.RATE_LIMIT, "text", first=1, second=1, third=1, ttl_ms=1),
+    rpc(pb.SetRequest(key="k", min_replicas=9)),
+    rpc(pb.GetRequest(key="k", lease=pb.LeaseOptions(wait_ms=1))),
+    rpc(collections.ListPushRequest(key="text", elements=[b"a"])),
+    rpc(collections.ListRangeRequest(key="k", count=2**31)),
+]
+
+
+def comparable(message: Message) -> dict[str, Any]:
+    """Returns the fields without what differs between nodes: versions, tokens, and times below an hour."""
+
+    def plain(name: str, value: Any) -> Any:
+        if isinstance(value, Message):
+            return comparable(value)
+        if name.startswith(("version", "token", "ring_epoch", "clock_ms")):
+            return bool(value)
+        return round(value / 3_600) if name.endswith("_seconds") else value
+
+    fields = {
+        field.name: [plain(field.name, each) for each in value]
+        if field.is_repeated
+        else plain(field.name, value)
+        for field, value in message.ListFields()
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+def outcome_of(response: pb.ExchangeResponse) -> object:
+    """Returns the class of the error, or else the result."""
+    if response.HasField("refused") or response.errors:
+        return type(from_status(response.errors[0].status if response.errors else response.refused))
+    return comparable(response)
+
+
+async def compare(
+    start_node: StartNode, steps: list[pb.FlatRequest], *, is_canonical: bool
+) -> list[pb.ExchangeResponse]:
+    """Sends the steps to one node, and their batches to another. Returns the responses of the first."""
+
+    async def ask(call: Any, request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+        await call.write(request)
+        response: pb.ExchangeResponse = await call.read()
+        return response
+
+    flats, batches = calls = [
+        CacheServiceStub(await start_node(max_value_bytes=MAX_VALUE_BYTES)).Exchange() for _ in range(2)
+    ]
+    for call in calls:
+        await ask(call, as_batch(step(flat.SET, "text", value=b"text")))
+    responses = []
+    for number, each in enumerate(steps, 1):
+        request = pb.FlatRequest(batch_id=number, request_id=number, timeout_ms=10_000)
+        request.MergeFrom(each)
+        if is_canonical:
+            request = pb.ExchangeRequest.FromString(flat.request_from_proto(request).serialize()).flat
+        response = await ask(flats, pb.ExchangeRequest(flat=request))
+        responses.append(response)
+        if response.HasField("flat"):
+            response = as_batch_response(request, response.flat)
+        assert outcome_of(response) == outcome_of(await ask(batches, as_batch(request))), number
+        lookup = as_batch(rpc(pb.GetRequest(key=request.key)))
+        assert outcome_of(await ask(flats, lookup)) == outcome_of(await ask(batches, lookup)), number
+    for call in calls:
+        call.cancel()
+    return responses
+
+
+each_encoding = pytest.mark.parametrize("is_canonical", [True, False], ids=["all fields", "without zeros"])
+
+
+@each_encoding
+async def test_a_success_is_a_flat_response(start_node: StartNode, is_canonical: bool) -> None:
+    assert {each.kind for each in SUCCESSES} == set(pb.FlatKind.values()[1:])
+    responses = await compare(start_node, SUCCESSES, is_canonical=is_canonical)
+    assert all(response.HasField("flat") for response in responses)
+
+
+@pytest.mark.slow
+async def test_forwarded_and_strict_keys_give_the_same_results(stack: AsyncExitStack) -> None:
+    async def start_cluster(**settings: Any) -> grpc.aio.Channel:
+        namespaces = {"strict": {"consistency": "strict"}}
+        cluster = await stack.enter_async_context(LocalCluster(3, namespaces=namespaces, **settings))
+        channel = await channel_to(stack, cluster.servers["n1"])
+        for key in keys:
+            while isinstance(outcome_of(*await exchange(channel, as_batch(step(flat.GET, key)))), type):
+                await asyncio.sleep(0.01)  # Strict keys are served once the nodes have agreed on a term.
+        return channel
+
+    keys = [f"strict:{number}" for number in range(6)]
+    kinds = (flat.SET, flat.GET, flat.INCREMENT, flat.DELETE)
+    strict = [step(kind, key, value=b"1") for key in keys for kind in kinds]
+    responses = await compare(start_cluster, [*SUCCESSES, *strict], is_canonical=True)
+    assert all(response.HasField("flat") for response in responses)
+
+
+async def test_leases_and_large_results_have_the_form_of_batches(start_node: StartNode) -> None:
+    responses = await compare(start_node, IN_THE_FORM_OF_BATCHES, is_canonical=True)
+    forms = [response.WhichOneof("batch") for response in responses]
+    assert forms == ["get", "flat", "flat", "get", "get", "operations", "flat", "operations", "operations"]
+
+
+@each_encoding
+async def test_errors_are_those_of_batches(start_node: StartNode, is_canonical: bool) -> None:
+    responses = await compare(start_node, ERRORS, is_canonical=is_canonical)
+    assert all(isinstance(outcome_of(response), type) for response in responses)
+
+
+async def test_what_no_batch_can_express_is_refused(start_node: StartNode) -> None:
+    get = rpc(pb.GetRequest(key="k"))
+    invalid = [
+        ("kind", step(0)),
+        ("kind", step(99)),
+        ("stale_ms", step(flat.SET, first=-1)),
+        ("ttl_ms", step(flat.TOUCH, ttl_ms=2**64 - 1)),
+        ("if_present", step(flat.INCREMENT, third=2)),
+        ("limit", step(flat.RATE_LIMIT, first=2**32, second=1, ttl_ms=1)),
+        ("burst", step(flat.RATE_LIMIT, first=1, second=2**32, ttl_ms=1)),
+        ("cost", step(flat.RATE_LIMIT, first=1, second=1, third=-1, ttl_ms=1)),
+        ("first", step(flat.KEY_RPC, first=pb.KeyOperation.RENEW_FIELD_NUMBER)),
+        ("first", step(flat.COLLECTION_RPC, first=-1)),
+        ("request", step(flat.KEY_RPC, first=get.first, value=b"\xff")),
+        ("key", step(flat.KEY_RPC, "another", first=get.first, value=get.value)),
+        ("value", rpc(collections.ListPushRequest(key="k", elements=[bytes(CHECKED_BYTES)]))),
+    ]
+    responses = await exchange(await start_node(), *(pb.ExchangeRequest(flat=each) for _, each in invalid))
+    errors = [from_status(response.refused) for response in responses]
+    assert {type(error) for error in errors} == {InvalidArgument}
+    assert [error.metadata["field"] for error in errors] == [field for field, _ in invalid]
+
+
+@pytest.mark.parametrize("kind", [flat.SET, flat.INCREMENT])
+async def test_a_first_attempt_that_arrives_after_its_retry_changes_nothing(
+    start_node: StartNode, kind: int
+) -> None:
+    first = step(kind, value=b"1", first=1, batch_id=3, request_id=7, timeout_ms=10_000)
+    retry, later = as_batch(first), as_batch(step(flat.SET, value=b"100", batch_id=2))
+    retry.batch_id, retry.attempt.retry_window_ms = 1, 1
+    read = as_batch(step(flat.GET, batch_id=4))
+    channel = await start_node()
+    for request in (retry, later, pb.ExchangeRequest(flat=first), read):
+        [response] = await exchange(channel, request)
+    assert response.get.values == [b"100"]
