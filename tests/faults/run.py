@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, closing
 from dataclasses import dataclass
 from pathlib import Path
 from signal import SIGTERM
 from typing import Literal, cast
 
-from cacheservice import Client, NearCache
+from cacheservice import Client, NearCache, SyncClient
 from cacheservice.errors import CacheServiceError
 from tests.faults.cluster import Cluster
 from tests.faults.history import History
@@ -19,7 +20,16 @@ from tests.faults.jobs import recording
 from tests.faults.redis_cluster import REDIS_ERRORS, RedisClient, RedisCluster
 from tests.faults.scenarios import SCENARIOS, Scenario
 from tests.faults.verdict import RECOVERY_SECONDS
-from tests.faults.workloads import REDIS_WORKLOADS, WORKLOADS, Filler, Workload, encode, numbered
+from tests.faults.workloads import (
+    BLOCKING_WORKLOADS,
+    REDIS_WORKLOADS,
+    WORKLOADS,
+    Filler,
+    Workload,
+    encode,
+    numbered,
+)
+from tests.unit.contracts.clients import InThreads
 
 SETTLING_SECONDS = 2
 """Duration of the calls before the first fault, and after the last rest."""
@@ -71,7 +81,8 @@ class Run:
             await self._preload(cluster)
             clients = await self._connect(cluster, stack)
             kinds = REDIS_WORKLOADS if self.redis else WORKLOADS + [Filler] * self.scenario.is_full
-            workloads = [kind(history, clients) for kind in kinds]
+            mixed = clients if self.redis else [clients[0], self._blocking(clients[1], stack), *clients[2:]]
+            workloads = [kind(history, mixed if kind in BLOCKING_WORKLOADS else clients) for kind in kinds]
             for workload in workloads:
                 await workload.prepare(stack)
             async with asyncio.TaskGroup() as tasks:
@@ -110,6 +121,13 @@ class Run:
             Client(addresses, routing=routing, near_cache=NearCache(prefixes=("near:",))),
         ]
         return [await stack.enter_async_context(client) for client in clients]
+
+    def _blocking(self, like: Client[bytes], stack: AsyncExitStack) -> Client[bytes]:
+        """Returns a SyncClient with a thread for each of its callers. Most of their calls meet no other."""
+        blocking = SyncClient(like.nodes.targets, routing="proxy" if self.scenario.has_sides else "direct")
+        threads = stack.enter_context(ThreadPoolExecutor(len(BLOCKING_WORKLOADS)))
+        stack.push_async_callback(asyncio.to_thread, blocking.close)
+        return cast("Client[bytes]", InThreads(blocking, threads))
 
     async def _inject_faults(self, cluster: Cluster, history: History) -> None:
         await asyncio.sleep(SETTLING_SECONDS)

@@ -355,5 +355,7 @@ class Filler(Workload):
             await self.clients[client].set_many(values)
 
 
-REDIS_WORKLOADS: list[type[Workload]] = [Registers, Expiry, Counters, Queues, SortedSets, Locks, Probes]
+BLOCKING_WORKLOADS: list[type[Workload]] = [Registers, Expiry, Counters, Queues, SortedSets, Locks]
+"""The workloads whose client 1 is a SyncClient."""
+REDIS_WORKLOADS: list[type[Workload]] = [*BLOCKING_WORKLOADS, Probes]
 WORKLOADS: list[type[Workload]] = [*REDIS_WORKLOADS, Tags, NearReads, Swaps, Loading, Topics]
