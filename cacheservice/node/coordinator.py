@@ -11,9 +11,10 @@ from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import Any
 
-from cacheservice.errors import AnswerTooLarge, Postponed, WrongOwner
+from cacheservice.errors import AnswerTooLarge, NotReady, Postponed, WrongOwner
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
+from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T, then
 from cacheservice.node.forwarder import Forwarder
@@ -30,25 +31,34 @@ from cacheservice.node.operations import (
     keys_of,
 )
 from cacheservice.node.primary import Primary
-from cacheservice.node.routing import MAX_HOPS, Router, date_retries, result_from_peer, set_retry_windows
+from cacheservice.node.routing import (
+    MAX_HOPS,
+    Router,
+    date_retries,
+    date_retry,
+    result_from_peer,
+    set_retry_windows,
+)
 from cacheservice.node.shard import reading
-from cacheservice.node.shard.columns import Reads, Row, Writes
+from cacheservice.node.shard.columns import Reads, Row, Writes, as_sets
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import chain
 from cacheservice.telemetry.latency import CALL_WAITS, OWNERS, CallWaits
 
 
 class _Attempt:
-    """The first attempt to forward a single operation. `node_id` has `timeout_ms` to respond."""
+    """The first attempt to forward a request for a single key. `node_id` has `timeout_ms` to respond."""
 
-    def __init__(self, operation: Operation, node_id: str, budget: RequestBudget, timeout_ms: int) -> None:
-        self.operation = operation
+    def __init__(self, node_id: str, budget: RequestBudget, timeout_ms: int) -> None:
         self.node_id = node_id
         self.budget = budget
         self.timeout_ms = timeout_ms
         self.sent_at = budget.clock.now_ms()
+        self.failure: PeerUnreachable | None = None
+        self.results: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self.waits: CallWaits | None = CALL_WAITS.get()
-        self.results: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
+        if self.waits is not None:
+            self.waits.begin(OWNERS)
 
 
 class Coordinator:
@@ -131,7 +141,10 @@ class Coordinator:
     ) -> bytes | MaybeDeferred[Reads]:
         """Reads one key like `get_many` with `values_only`. A plain hit on this node is just the value."""
         ownership, keys = self._ownership, [key]
+        ownership.has_clients = True
         if (lease and ownership.refusal() is not None) or not ownership.may_read_locally(keys):
+            if not (nearest or lease):
+                return self._read_from_primaries(keys, timeout_ms, True)
             return self.get_many(
                 keys,
                 timeout_ms,
@@ -140,7 +153,6 @@ class Coordinator:
                 lease=lease,
                 keep_compressed=keep_compressed,
             )
-        ownership.has_clients = True
         found = reading.get_value(self._shard, key, lease, keep_compressed)
         if isinstance(found, Reads) and found.leases:
             return self._primary.commit_leases(keys, lease, found, timeout_ms)
@@ -171,7 +183,7 @@ class Coordinator:
             if reads is not None:
                 return self._primary.commit_leases(keys, lease, reads, timeout_ms) if reads.leases else reads
         if not (nearest or lease):
-            return self.spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
+            return self._read_from_primaries(keys, timeout_ms, values_only)
         if not lease and self._router.can_read_locally(keys):
             reads = reading.get_many(
                 self._shard, keys, values_only=values_only, keep_compressed=keep_compressed
@@ -194,9 +206,7 @@ class Coordinator:
         self._ownership.has_clients = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
         writes = self._primary.set_many(rows, timeout_ms, request_ids, term, MAX_HOPS)
-        if writes is None:
-            return self.spawn(self._forwarder.set_many(rows, timeout_ms, request_ids, term))
-        return writes
+        return self._write_to_primaries(rows, timeout_ms, request_ids, term) if writes is None else writes
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
         """Runs a request as a task, which stays in `tasks` until it ends."""
@@ -214,45 +224,104 @@ class Coordinator:
         """Sends one operation to its owner, without a task. `Forwarder` takes over if the attempt fails."""
         size = len(operation.value) if isinstance(operation, Set) else 0
         limit_ms = self._router.attempt_timeout_ms(timeout_ms, size, self._router.may_retry(operation))
-        attempt = _Attempt(operation, node_id, budget, limit_ms)
+        attempt = _Attempt(node_id, budget, limit_ms)
         set_retry_windows((operation,), attempt.sent_at + limit_ms)
-        if attempt.waits is not None:
-            attempt.waits.begin(OWNERS)
         sent = self._transport.forward(
             node_id, (operation,), hops_left=MAX_HOPS - 1, timeout_ms=limit_ms, term=budget.term
         )
-        (sent if isinstance(sent, asyncio.Future) else asyncio.ensure_future(sent)).add_done_callback(
-            partial(self._on_response, attempt)
-        )
+        reply_to(sent).when_done(partial(self._on_result, attempt, operation))
         return Deferred(attempt.results)
 
-    def _on_response(self, attempt: _Attempt, sent: asyncio.Future[list[Result]]) -> None:
-        if attempt.waits is not None:
-            attempt.waits.end(OWNERS)
-        if sent.cancelled():
-            attempt.results.cancel()
-            return
-        result: Result | None
-        try:
-            result = result_from_peer(attempt.budget, attempt.operation, sent.result()[0], attempt.sent_at)
-            self._router.record_attempt(1)
-        except PeerUnreachable as failure:
-            failure.__traceback__ = None  # A reference cycle through `sent` would keep the value in memory.
-            self._router.record_attempt(1, attempt.timeout_ms, failure)
-            attempt.budget.record_unanswered(failure, attempt.sent_at + attempt.timeout_ms)
-            result = self._router.result_after_failure(
-                attempt.budget, attempt.operation, failure, attempt.sent_at
-            )
-        except Exception:
-            _copy_outcome(attempt.results, sent)
-            return
+    def _on_result(self, attempt: _Attempt, operation: Operation, reply: PendingReply[list[Result]]) -> None:
+        results, budget = self._end_attempt(attempt, reply), attempt.budget
         if attempt.results.done():
             return
+        result: Result | None
+        if attempt.failure is not None:
+            result = self._router.result_after_failure(budget, operation, attempt.failure, attempt.sent_at)
+        else:
+            assert results is not None
+            result = result_from_peer(budget, operation, results[0], attempt.sent_at)
         if result is not None and not isinstance(result, (AnswerTooLarge, Postponed, WrongOwner)):
             attempt.results.set_result([result])
             return
         unreachable = frozenset((attempt.node_id,)) if result is None else NOWHERE
-        work = self._forwarder.execute_within(attempt.budget, (attempt.operation,), unreachable)
+        self._retry(attempt, self._forwarder.execute_within(budget, (operation,), unreachable))
+
+    def _read_from_primaries(self, keys: list[str], timeout_ms: int, values_only: bool) -> Deferred[Reads]:
+        """Calls `Forwarder.get_many`, except that the first attempt to read one value needs no task."""
+        node_id = self._router.other_primary(keys[0]) if values_only and len(keys) == 1 else ""
+        if not node_id:
+            return self.spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
+        limit_ms = self._router.attempt_timeout_ms(timeout_ms, 0, True)
+        attempt = _Attempt(node_id, self._router.new_budget(timeout_ms, MAX_HOPS), limit_ms)
+        sent = self._transport.read(node_id, keys, values_only=True, timeout_ms=limit_ms)
+        reply_to(sent).when_done(partial(self._on_read, attempt, keys[0]))
+        return Deferred(attempt.results)
+
+    def _on_read(self, attempt: _Attempt, key: str, reply: PendingReply[Reads | None]) -> None:
+        reads = self._end_attempt(attempt, reply)
+        if attempt.results.done():
+            return
+        if reads is not None and not reads.errors:
+            attempt.results.set_result(reads.fit(self._shard.max_response_bytes))
+            return
+        left_ms = max(1, attempt.budget.deadline - attempt.budget.clock.now_ms())
+        self._retry(attempt, self._forwarder.get_each([Get(key)], left_ms, values_only=True))
+
+    def _write_to_primaries(
+        self, rows: Sequence[Row], timeout_ms: int, request_ids: Sequence[int], term: int
+    ) -> Deferred[Writes]:
+        """Calls `Forwarder.set_many`, except that the first attempt to write one row needs no task."""
+        node_id = self._router.other_primary(rows[0][0]) if len(rows) == 1 else ""
+        if not node_id or timeout_ms <= 0 or self._ownership.has_new_holders_since(term):
+            return self.spawn(self._forwarder.set_many(rows, timeout_ms, request_ids, term))
+        limit_ms = self._router.attempt_timeout_ms(timeout_ms, len(rows[0][1]), True)
+        attempt = _Attempt(node_id, self._router.new_budget(timeout_ms, MAX_HOPS, term), limit_ms)
+        sent = self._transport.write(node_id, rows, timeout_ms=limit_ms, term=term)
+        reply_to(sent).when_done(partial(self._on_written, attempt, rows, request_ids))
+        return Deferred(attempt.results)
+
+    def _on_written(
+        self,
+        attempt: _Attempt,
+        rows: Sequence[Row],
+        request_ids: Sequence[int],
+        reply: PendingReply[Writes | None],
+    ) -> None:
+        writes = self._end_attempt(attempt, reply)
+        if attempt.results.done():
+            return
+        if writes is not None and not (writes.errors and isinstance(writes.errors[0], NotReady)):
+            attempt.results.set_result(writes)
+            return
+        operations = as_sets(rows, request_ids, [0])
+        if attempt.failure is not None:
+            date_retry(attempt.budget, operations[0], attempt.sent_at)
+        self._retry(attempt, self._forwarder.set_each(attempt.budget, operations))
+
+    def _end_attempt(self, attempt: _Attempt, reply: PendingReply[T]) -> T | None:
+        """Records the outcome, and returns the response. Without one, sets `failure` or ends `results`."""
+        if attempt.waits is not None:
+            attempt.waits.end(OWNERS)
+        if reply.cancelled():
+            attempt.results.cancel()
+            return None
+        try:
+            response = reply.result()
+        except PeerUnreachable as failure:
+            failure.__traceback__ = None  # A reference cycle through `reply` would keep the value in memory.
+            attempt.failure = failure
+            self._router.record_attempt(1, attempt.timeout_ms, failure)
+            attempt.budget.record_unanswered(failure, attempt.sent_at + attempt.timeout_ms)
+            return None
+        except Exception:
+            _copy_outcome(attempt.results, reply.future)
+            return None
+        self._router.record_attempt(1)
+        return response
+
+    def _retry(self, attempt: _Attempt, work: Coroutine[Any, Any, Any]) -> None:
         retry = self.spawn(work).future
         retry.add_done_callback(partial(_copy_outcome, attempt.results))
         attempt.results.add_done_callback(lambda _: retry.cancel())

@@ -363,8 +363,12 @@ class Forwarder:
             for position, operation in zip(remaining, operations, strict=True):
                 if position in unanswered:
                     date_retry(budget, operation, began)
-            writes.put(remaining, Writes.of(await self.execute_within(budget, operations)))
+            writes.put(remaining, await self.set_each(budget, operations))
         return writes
+
+    async def set_each(self, budget: RequestBudget, operations: Sequence[Set]) -> Writes:
+        """Executes the writes as operations."""
+        return Writes.of(await self.execute_within(budget, operations))
 
     async def _scatter(
         self, keys: Sequence[str], send: Callable[[str, list[int]], Awaitable[list[int]]]

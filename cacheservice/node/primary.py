@@ -274,6 +274,12 @@ class Primary:
             reads.from_replica = self._ownership.from_replica(self._peers.node_id, keys)
         return reads
 
+    def get_value(self, key: str) -> bytes | Reads | None:
+        """Reads one key like `get_many` with `values_only`. A plain hit is just the value."""
+        return (
+            reading.get_value(self._shard, key, 0, False) if self._ownership.may_read_locally([key]) else None
+        )
+
     def commit_leases(
         self, keys: list[str], lease: int, reads: Reads, timeout_ms: int
     ) -> MaybeDeferred[Reads]:

@@ -114,6 +114,11 @@ class Router:
             )
         return None
 
+    def other_primary(self, key: str) -> str:
+        """Returns the key's primary if that is another node, which is not known to be unreachable; or ""."""
+        primary = self._ownership.holders(key).primary
+        return "" if primary == self.node_id or primary in self._agreement.unreachable else primary
+
     def _first_reachable(self, node_ids: Sequence[str], unreachable: frozenset[str]) -> str | None:
         down = self._agreement.unreachable
         return next(

@@ -42,6 +42,7 @@ _SOURCE_VERSION_BYTES: Final = 8
 """A source version precedes the tags, and counts towards their size."""
 _FLAG_BYTES: Final = [bytes((flags,)) for flags in range(64)]
 _VERSION_START: Final = 8
+_CREATED_START: Final = 16
 _STALE_IF_ERROR_START: Final = _HEADER_SIZE + 8
 _LOAD_MS_START: Final = _HEADER_SIZE + 16
 _NEVER: Final = 2**64 - 1
@@ -232,7 +233,7 @@ def source_version_of(packed: bytes) -> int:
 
 def created_at(packed: bytes) -> int:
     """Returns `Entry.created`."""
-    return int(_unpack_header(packed)[2])
+    return read_i64_be(packed, _CREATED_START)
 
 
 def versions_of(entries: Sequence[bytes | None]) -> list[int]:

@@ -12,6 +12,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.rpc import status_pb2 as _status_pb2
 import builtins as _builtins
 import sys
@@ -23,6 +24,40 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _FlatPeerKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _FlatPeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatPeerKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    FLAT_PEER_KIND_UNSPECIFIED: _FlatPeerKind.ValueType  # 0
+    """Not valid."""
+    FLAT_PEER_KIND_GET: _FlatPeerKind.ValueType  # 1
+    """As `owned`, reads the value of `key` -> `outcome` is a GetOutcome, and `value`."""
+    FLAT_PEER_KIND_SET: _FlatPeerKind.ValueType  # 2
+    """As `owned`, writes `value` with `ttl_ms` and `stale_ms` -> `version`, and `first` is replicas."""
+    FLAT_PEER_KIND_PLAIN_COPY: _FlatPeerKind.ValueType  # 3
+    """As `replicate`, stores a plain entry: `version`, `value`, `ttl_ms`, `age_ms` and `completions` -> `version`."""
+    FLAT_PEER_KIND_OTHER_COPY: _FlatPeerKind.ValueType  # 4
+    """As `replicate`, stores the ReplicaEntry that is serialised in `value`, with `completions` -> `version`."""
+
+class FlatPeerKind(_FlatPeerKind, metaclass=_FlatPeerKindEnumTypeWrapper):
+    """What a FlatPeerRequest asks for. Any other outcome than the one described gets the response of `owned` or
+    `replicate`, or an `error`.
+    """
+
+FLAT_PEER_KIND_UNSPECIFIED: FlatPeerKind.ValueType  # 0
+"""Not valid."""
+FLAT_PEER_KIND_GET: FlatPeerKind.ValueType  # 1
+"""As `owned`, reads the value of `key` -> `outcome` is a GetOutcome, and `value`."""
+FLAT_PEER_KIND_SET: FlatPeerKind.ValueType  # 2
+"""As `owned`, writes `value` with `ttl_ms` and `stale_ms` -> `version`, and `first` is replicas."""
+FLAT_PEER_KIND_PLAIN_COPY: FlatPeerKind.ValueType  # 3
+"""As `replicate`, stores a plain entry: `version`, `value`, `ttl_ms`, `age_ms` and `completions` -> `version`."""
+FLAT_PEER_KIND_OTHER_COPY: FlatPeerKind.ValueType  # 4
+"""As `replicate`, stores the ReplicaEntry that is serialised in `value`, with `completions` -> `version`."""
+Global___FlatPeerKind: _TypeAlias = FlatPeerKind  # noqa: Y015
 
 @_typing.final
 class LifelineRequest(_message.Message):
@@ -109,6 +144,7 @@ class PeerServiceExchangeRequest(_message.Message):
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    FLAT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """Chosen by the caller, unique among its requests in flight on this stream."""
     timeout_ms: _builtins.int
@@ -196,6 +232,10 @@ class PeerServiceExchangeRequest(_message.Message):
         before, as the last with its number, has only `number` and `id`.
         """
 
+    @_builtins.property
+    def flat(self) -> Global___FlatPeerRequest:
+        """Takes the place of `replicate` or `owned`, and of all other fields but `header`, for one small entry."""
+
     def __init__(
         self,
         *,
@@ -220,16 +260,132 @@ class PeerServiceExchangeRequest(_message.Message):
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
+        flat: Global___FlatPeerRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "export", b"export", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "export", b"export", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
 Global___PeerServiceExchangeRequest: _TypeAlias = PeerServiceExchangeRequest  # noqa: Y015
+
+@_typing.final
+class FlatPeerRequest(_message.Message):
+    """A request for one key. As in FlatRequest, every field is set, even to 0, so that the numbers have fixed positions.
+    The receiver reads it without a protobuf parser, and refuses any encoding but the shortest, in field order.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
+    STALE_MS_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    COMPLETIONS_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.int
+    """As in PeerServiceExchangeRequest."""
+    timeout_ms: _builtins.int
+    """As in PeerServiceExchangeRequest."""
+    deadline_ms: _builtins.int
+    """As in PeerServiceExchangeRequest."""
+    term: _builtins.int
+    """As in PeerServiceExchangeRequest."""
+    kind: Global___FlatPeerKind.ValueType
+    """The request."""
+    version: _builtins.int
+    """As in Copies."""
+    ttl_ms: _builtins.int
+    """As in SetColumns or Copies."""
+    stale_ms: _builtins.int
+    """As in SetColumns."""
+    age_ms: _builtins.int
+    """As in Copies."""
+    key: _builtins.str
+    """The key."""
+    value: _builtins.bytes
+    """See FlatPeerKind."""
+    completions: _builtins.bytes
+    """As in Copies."""
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.int | None = ...,
+        timeout_ms: _builtins.int | None = ...,
+        deadline_ms: _builtins.int | None = ...,
+        term: _builtins.int | None = ...,
+        kind: Global___FlatPeerKind.ValueType | None = ...,
+        version: _builtins.int | None = ...,
+        ttl_ms: _builtins.int | None = ...,
+        stale_ms: _builtins.int | None = ...,
+        age_ms: _builtins.int | None = ...,
+        key: _builtins.str | None = ...,
+        value: _builtins.bytes | None = ...,
+        completions: _builtins.bytes | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_completions", b"_completions", "_deadline_ms", b"_deadline_ms", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_stale_ms", b"_stale_ms", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "_version", b"_version", "age_ms", b"age_ms", "completions", b"completions", "deadline_ms", b"deadline_ms", "key", b"key", "kind", b"kind", "request_id", b"request_id", "stale_ms", b"stale_ms", "term", b"term", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_completions", b"_completions", "_deadline_ms", b"_deadline_ms", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_stale_ms", b"_stale_ms", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "_version", b"_version", "age_ms", b"age_ms", "completions", b"completions", "deadline_ms", b"deadline_ms", "key", b"key", "kind", b"kind", "request_id", b"request_id", "stale_ms", b"stale_ms", "term", b"term", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__age_ms: _TypeAlias = _typing.Literal["age_ms"]  # noqa: Y015
+    _WhichOneofArgType__age_ms: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms"]  # noqa: Y015
+    _WhichOneofReturnType__completions: _TypeAlias = _typing.Literal["completions"]  # noqa: Y015
+    _WhichOneofArgType__completions: _TypeAlias = _typing.Literal["_completions", b"_completions"]  # noqa: Y015
+    _WhichOneofReturnType__deadline_ms: _TypeAlias = _typing.Literal["deadline_ms"]  # noqa: Y015
+    _WhichOneofArgType__deadline_ms: _TypeAlias = _typing.Literal["_deadline_ms", b"_deadline_ms"]  # noqa: Y015
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    _WhichOneofReturnType__kind: _TypeAlias = _typing.Literal["kind"]  # noqa: Y015
+    _WhichOneofArgType__kind: _TypeAlias = _typing.Literal["_kind", b"_kind"]  # noqa: Y015
+    _WhichOneofReturnType__request_id: _TypeAlias = _typing.Literal["request_id"]  # noqa: Y015
+    _WhichOneofArgType__request_id: _TypeAlias = _typing.Literal["_request_id", b"_request_id"]  # noqa: Y015
+    _WhichOneofReturnType__stale_ms: _TypeAlias = _typing.Literal["stale_ms"]  # noqa: Y015
+    _WhichOneofArgType__stale_ms: _TypeAlias = _typing.Literal["_stale_ms", b"_stale_ms"]  # noqa: Y015
+    _WhichOneofReturnType__term: _TypeAlias = _typing.Literal["term"]  # noqa: Y015
+    _WhichOneofArgType__term: _TypeAlias = _typing.Literal["_term", b"_term"]  # noqa: Y015
+    _WhichOneofReturnType__timeout_ms: _TypeAlias = _typing.Literal["timeout_ms"]  # noqa: Y015
+    _WhichOneofArgType__timeout_ms: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms"]  # noqa: Y015
+    _WhichOneofReturnType__ttl_ms: _TypeAlias = _typing.Literal["ttl_ms"]  # noqa: Y015
+    _WhichOneofArgType__ttl_ms: _TypeAlias = _typing.Literal["_ttl_ms", b"_ttl_ms"]  # noqa: Y015
+    _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
+    _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+    _WhichOneofReturnType__version: _TypeAlias = _typing.Literal["version"]  # noqa: Y015
+    _WhichOneofArgType__version: _TypeAlias = _typing.Literal["_version", b"_version"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__age_ms) -> _WhichOneofReturnType__age_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__completions) -> _WhichOneofReturnType__completions | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deadline_ms) -> _WhichOneofReturnType__deadline_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__kind) -> _WhichOneofReturnType__kind | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__request_id) -> _WhichOneofReturnType__request_id | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stale_ms) -> _WhichOneofReturnType__stale_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__term) -> _WhichOneofReturnType__term | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__timeout_ms) -> _WhichOneofReturnType__timeout_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_ms) -> _WhichOneofReturnType__ttl_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__version) -> _WhichOneofReturnType__version | None: ...
+
+Global___FlatPeerRequest: _TypeAlias = FlatPeerRequest  # noqa: Y015
 
 @_typing.final
 class PeerServiceExchangeResponse(_message.Message):
@@ -250,6 +406,7 @@ class PeerServiceExchangeResponse(_message.Message):
     AGREE_FIELD_NUMBER: _builtins.int
     REGIONS_FIELD_NUMBER: _builtins.int
     EXPORT_FIELD_NUMBER: _builtins.int
+    FLAT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     TAKES_COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -311,6 +468,10 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `export`."""
 
     @_builtins.property
+    def flat(self) -> _cache_pb2.FlatResponse:
+        """The response to `flat`; its batch_id is the request_id. No other field is set."""
+
+    @_builtins.property
     def error(self) -> _status_pb2.Status:
         """The request failed, and nothing was executed."""
 
@@ -330,16 +491,17 @@ class PeerServiceExchangeResponse(_message.Message):
         agree: _configuration_pb2.NodeStatus | None = ...,
         regions: Global___RegionResponse | None = ...,
         export: _cache_pb2.ExportResponse | None = ...,
+        flat: _cache_pb2.FlatResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "flat", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

@@ -1,4 +1,4 @@
-"""Reads and writes FlatRequest and FlatResponse, the messages of a lone operation, without protobuf.
+"""Reads and writes the messages of a lone operation without protobuf: those of callers, and those of peers.
 
 A caller and a node that sleep between messages wake with cold caches, so a call costs as much as the code
 that it touches, and protobuf's objects would be a quarter of that. The numbers of a flat message have fixed
@@ -32,8 +32,16 @@ RATE_LIMIT: Final = 9
 KEY_RPC: Final = 10
 COLLECTION_RPC: Final = 11
 
+# The values of FlatPeerKind.
+PEER_GET: Final = 1
+PEER_SET: Final = 2
+PLAIN_COPY: Final = 3
+OTHER_COPY: Final = 4
+
 _FLAT_TAG: Final = 0x7A
 """The tag of `flat` in ExchangeRequest and in ExchangeResponse. Other tags are literals below."""
+PEER_RESPONSE_TAG: Final = 0x72
+"""The tag of `flat` in PeerServiceExchangeResponse."""
 _REQUEST_BYTES: Final = 71
 _RESPONSE_BYTES: Final = 69
 """The size of the numbers, with the tag that follows them."""
@@ -74,12 +82,9 @@ class FlatRequest:
     def serialize(self) -> bytes:
         """Returns an ExchangeRequest with nothing but this request."""
         key = self.key.encode()
-        out = _begin(_REQUEST_BYTES + _delimited_bytes(key) + 1 + _delimited_bytes(self.value))
+        out = _begin(_FLAT_TAG, _REQUEST_BYTES + _delimited_bytes(key) + 1 + _delimited_bytes(self.value))
         _write_unsigned(out, 0x09, self.batch_id)
-        out.append(0x15)
-        write_i32_le(
-            out, self.timeout_ms if self.timeout_ms < 0x8000_0000 else self.timeout_ms - 0x1_0000_0000
-        )
+        _write_unsigned32(out, 0x15, self.timeout_ms)
         _write_unsigned(out, 0x19, self.deadline_ms)
         _write_unsigned(out, 0x21, self.request_id)
         out.append(0x28)
@@ -95,14 +100,8 @@ class FlatRequest:
 
 def read_request(message: bytes) -> FlatRequest | None:
     """Reads an ExchangeRequest that has only a complete `flat`. Returns None for any other bytes."""
-    at = _start_of(message, _REQUEST_BYTES) if len(message) < MAX_FLAT_BYTES else 0
-    if not (
-        at
-        and (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x19)
-        and (message[at + 23] == 0x21 and message[at + 32] == 0x28 and message[at + 33] < 0x80)
-        and (message[at + 34] == 0x31 and message[at + 43] == 0x39 and message[at + 52] == 0x41)
-        and (message[at + 61] == 0x49 and message[at + 70] == 0x52)
-    ):
+    at = _start_of(message, _FLAT_TAG, _REQUEST_BYTES) if len(message) < MAX_FLAT_BYTES else 0
+    if not (at and _has_request_tags(message, at)):
         return None
     key_start, key_end = _span_at(message, at + _REQUEST_BYTES)
     start, end = _span_at(message, key_end + 1)
@@ -130,6 +129,99 @@ def request_from_proto(sent: pb.FlatRequest) -> FlatRequest:
     return request
 
 
+class FlatPeerRequest:
+    """The fields of a FlatPeerRequest in peer.proto. Its reader checks only their encoding."""
+
+    def __init__(self, kind: int, key: str, value: bytes = b"", ttl_ms: int = 0) -> None:
+        self.kind = kind
+        self.key = key
+        self.value = value
+        self.ttl_ms = ttl_ms
+        self.header = b""
+        """The serialised PeerHeader."""
+        self.request_id = 0
+        self.timeout_ms = 0
+        self.deadline_ms = 0
+        self.term = 0
+        self.version = 0
+        self.stale_ms = 0
+        self.age_ms = 0
+        self.completions = b""
+
+    @property
+    def is_copy(self) -> bool:
+        return self.kind == PLAIN_COPY or self.kind == OTHER_COPY
+
+    def serialize(self) -> bytes:
+        """Returns a PeerServiceExchangeRequest with nothing but the header and this request."""
+        key, out = self.key.encode(), BytesWriter()
+        _write_delimited(out, 0x7A, self.header)
+        out.append(0xC2)
+        out.append(0x01)
+        size = _delimited_bytes(key) + _delimited_bytes(self.value) + _delimited_bytes(self.completions)
+        _write_length(out, _REQUEST_BYTES + size + 2)
+        _write_unsigned(out, 0x09, self.request_id)
+        _write_unsigned32(out, 0x15, self.timeout_ms)
+        _write_unsigned(out, 0x19, self.deadline_ms)
+        _write_unsigned(out, 0x21, self.term)
+        out.append(0x28)
+        out.append(self.kind)
+        _write_unsigned(out, 0x31, self.version)
+        _write_unsigned(out, 0x39, self.ttl_ms)
+        _write_unsigned(out, 0x41, self.stale_ms)
+        _write_unsigned(out, 0x49, self.age_ms)
+        _write_delimited(out, 0x52, key)
+        _write_delimited(out, 0x5A, self.value)
+        _write_delimited(out, 0x62, self.completions)
+        return out.getvalue()
+
+
+def read_peer_request(message: bytes) -> FlatPeerRequest | None:
+    """Reads a PeerServiceExchangeRequest that has only `header` and a complete `flat`, or returns None."""
+    size = len(message)
+    if not size or message[0] != 0x7A:
+        return None
+    header_start, header_end = _span_at(message, 1)
+    at, end = _span_at(message, header_end + 2)
+    if end != size or at + _REQUEST_BYTES > size:
+        return None
+    if not (
+        message[header_end] == 0xC2 and message[header_end + 1] == 0x01 and _has_request_tags(message, at)
+    ):
+        return None
+    key_start, key_end = _span_at(message, at + _REQUEST_BYTES)
+    value_start, value_end = _span_at(message, key_end + 1)
+    start, end = _span_at(message, value_end + 1)
+    if end != size or message[key_end] != 0x5A or message[value_end] != 0x62:
+        return None
+    try:
+        key = message[key_start:key_end].decode()
+    except UnicodeDecodeError:
+        return None
+    request = FlatPeerRequest(message[at + 33], key, message[value_start:value_end])
+    request.header = message[header_start:header_end]
+    request.request_id = _unsigned_at(message, at + 1)
+    request.timeout_ms = int(read_i32_le(message, at + 10)) & 0xFFFF_FFFF
+    request.deadline_ms = _unsigned_at(message, at + 15)
+    request.term = _unsigned_at(message, at + 24)
+    request.version = _unsigned_at(message, at + 35)
+    request.ttl_ms = _unsigned_at(message, at + 44)
+    request.stale_ms = _unsigned_at(message, at + 53)
+    request.age_ms = _unsigned_at(message, at + 62)
+    request.completions = message[start:]
+    return request
+
+
+def _has_request_tags(message: bytes, at: int) -> bool:
+    """Whether the numbers of a request begin at `at`. Those of callers and of peers have the same layout."""
+    return (
+        (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x19)
+        and (message[at + 23] == 0x21 and message[at + 32] == 0x28 and message[at + 33] < 0x80)
+        and (message[at + 34] == 0x31 and message[at + 43] == 0x39 and message[at + 52] == 0x41)
+        and (message[at + 61] == 0x49 and message[at + 70] == 0x52)
+    )
+
+
 class FlatResponse:
     """The fields of a FlatResponse. FlatKind in cache.proto says what they mean for each operation."""
 
@@ -152,9 +244,9 @@ class FlatResponse:
         self.ring_epoch = 0
         self.clock_ms = 0
 
-    def serialize(self, batch_id: int, ring_epoch: int, clock_ms: int) -> bytes:
-        """Returns an ExchangeResponse with nothing but this response."""
-        out = _begin(_RESPONSE_BYTES + _delimited_bytes(self.value))
+    def serialize(self, batch_id: int, ring_epoch: int, clock_ms: int, tag: int = _FLAT_TAG) -> bytes:
+        """Returns an ExchangeResponse with nothing but this response; for a peer with PEER_RESPONSE_TAG."""
+        out = _begin(tag, _RESPONSE_BYTES + _delimited_bytes(self.value))
         _write_unsigned(out, 0x09, batch_id)
         _write_unsigned(out, 0x11, ring_epoch)
         _write_unsigned(out, 0x19, clock_ms)
@@ -168,9 +260,9 @@ class FlatResponse:
         return out.getvalue()
 
 
-def read_response(message: bytes) -> FlatResponse | None:
-    """Reads an ExchangeResponse that has only a complete `flat`. Returns None for any other bytes."""
-    at = _start_of(message, _RESPONSE_BYTES)
+def read_response(message: bytes, tag: int = _FLAT_TAG) -> FlatResponse | None:
+    """Reads a response that has only a complete `flat`, with this tag. Returns None for any other bytes."""
+    at = _start_of(message, tag, _RESPONSE_BYTES)
     if not (
         at
         and (message[at] == 0x09 and message[at + 9] == 0x11 and message[at + 18] == 0x19)
@@ -192,10 +284,10 @@ def read_response(message: bytes) -> FlatResponse | None:
     return response
 
 
-def _begin(size: int) -> BytesWriter:
+def _begin(tag: int, size: int) -> BytesWriter:
     """Begins a message whose field `flat` has `size` bytes."""
     out = BytesWriter()
-    out.append(_FLAT_TAG)
+    out.append(tag)
     _write_length(out, size)
     return out
 
@@ -203,6 +295,11 @@ def _begin(size: int) -> BytesWriter:
 def _write_unsigned(out: BytesWriter, tag: int, number: int) -> None:
     out.append(tag)
     write_i64_le(out, number if number <= _MAX_I64 else number - _TWO_TO_THE_64)
+
+
+def _write_unsigned32(out: BytesWriter, tag: int, number: int) -> None:
+    out.append(tag)
+    write_i32_le(out, number if number < 0x8000_0000 else number - 0x1_0000_0000)
 
 
 def _write_signed(out: BytesWriter, tag: int, number: int) -> None:
@@ -229,9 +326,9 @@ def _delimited_bytes(content: bytes) -> int:
     return size + (1 if size < 0x80 else 2 if size < 0x4000 else 3)
 
 
-def _start_of(message: bytes, fixed_bytes: int) -> int:
+def _start_of(message: bytes, tag: int, fixed_bytes: int) -> int:
     """Returns where the numbers begin; 0 unless the message is one field `flat` with room for them."""
-    if len(message) <= fixed_bytes or message[0] != _FLAT_TAG:
+    if len(message) <= fixed_bytes or message[0] != tag:
         return 0
     start, end = _span_at(message, 1)
     return start if end == len(message) and start + fixed_bytes <= end else 0

@@ -190,7 +190,9 @@ class _Batch:
         for index, request in enumerate(self.requests):
             window = self.windows[index]
             outcome: object
-            if isinstance(results, Reads):
+            if isinstance(results, bytes):
+                outcome = encode(results, window.version)
+            elif isinstance(results, Reads):
                 outcome = _values(results, row, request, window.version)
             elif isinstance(results, Writes):
                 outcome = _confirmation(results, row, request)
@@ -327,6 +329,8 @@ class Batcher:
     def _execute(self, batch: _Batch) -> object:
         gateway, caller, requests = self._gateway, batch.caller, batch.requests
         if batch.kind == GET:
+            if len(requests) == 1 and not requests[0].is_array:
+                return gateway.get_value(caller, requests[0].keys[0], None)
             return gateway.get_many(
                 caller, [key for each in requests for key in each.keys], None, values_only=True
             )

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Sequence
 from enum import IntEnum
-from typing import Any, Protocol
+from typing import Protocol
 
 from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.operations import Change, Operation, Result
@@ -42,6 +41,7 @@ class Transport(Protocol):
     """Requests to other nodes, by node id. All raise PeerUnreachable, and nothing else.
 
     A request with a `term` also fails if the node is in another term; see `Agreement.admit`.
+    The methods that are no coroutines may return a `PendingReply`, which needs no task.
     """
 
     def forward(
@@ -53,7 +53,7 @@ class Transport(Protocol):
         timeout_ms: int,
         alone: bool = False,
         term: int = 0,
-    ) -> Coroutine[Any, Any, list[Result]] | asyncio.Future[list[Result]]:
+    ) -> Awaitable[list[Result]]:
         """Executes the operations on the node; returns the results in the same order.
 
         Unless `alone`, they may share a message, and its response size limit, with other callers' operations.
@@ -61,18 +61,18 @@ class Transport(Protocol):
         """
         ...
 
-    async def read(
+    def read(
         self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
-    ) -> Reads | None:
+    ) -> Awaitable[Reads | None]:
         """Reads keys that the node owns. Returns None if it is not sure to own them and to be up to date.
 
         Values that do not fit into the response are replaced by an error.
         """
         ...
 
-    async def write(
+    def write(
         self, node_id: str, rows: Sequence[Row], *, timeout_ms: int, term: int = 0
-    ) -> Writes | None:
+    ) -> Awaitable[Writes | None]:
         """Writes keys on their primary.
 
         Returns None, and writes nothing, if the node is not certain to be their up-to-date primary.
@@ -81,7 +81,7 @@ class Transport(Protocol):
 
     def replicate(
         self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
-    ) -> Coroutine[Any, Any, list[int]] | asyncio.Future[list[int]]:
+    ) -> Awaitable[list[int]]:
         """Sends changes to a replica; returns the version of each key that it holds afterwards.
 
         Each is the version of the change, a higher one, or 0 if the node could not store the entry.

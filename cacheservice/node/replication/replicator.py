@@ -17,6 +17,7 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
+from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import CHECK, Change, GroupMark, bytes_in
 from cacheservice.node.replication.forked_writes import ForkedWrites
@@ -70,7 +71,7 @@ class _Write:
         self.late_at = late_at
         self.deadline = deadline
         self.acks: Acks = [1] * len(changes)
-        self.requests: dict[str, asyncio.Future[list[int]]] = {}
+        self.requests: dict[str, PendingReply[list[int]]] = {}
         """The request to each replica that has not confirmed the changes in this term."""
         self.waits = CALL_WAITS.get()
         self.done: asyncio.Future[Acks] = asyncio.get_running_loop().create_future()
@@ -134,7 +135,7 @@ class Replicator:
     def requests_to(self, node_ids: Collection[str]) -> list[asyncio.Future[list[int]]]:
         """Returns the requests to these nodes that are in flight."""
         requests = [item for write in self._writes for item in write.requests.items()]
-        return [request for node_id, request in requests if node_id in node_ids and not request.done()]
+        return [request.future for node_id, request in requests if node_id in node_ids and not request.done()]
 
     def term_began(self, is_unbroken: bool) -> None:
         """Sends the waiting writes to their new replicas, or fails them if another node has taken over."""
@@ -321,10 +322,8 @@ class Replicator:
         self.in_flight.add(delivery, node_id, self._transport.lane(node_id, changes), changes)
         timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self._bytes_in_flight)
         sent = self._transport.replicate(node_id, changes, term=term, timeout_ms=timeout_ms)
-        request = write.requests[node_id] = (
-            sent if isinstance(sent, asyncio.Future) else asyncio.create_task(sent)
-        )
-        request.add_done_callback(partial(self._on_response, write, delivery, node_id, term, rows, changes))
+        request = write.requests[node_id] = reply_to(sent)
+        request.when_done(partial(self._on_response, write, delivery, node_id, term, rows, changes))
 
     def _on_response(
         self,
@@ -334,7 +333,7 @@ class Replicator:
         term: int,
         rows: list[int],
         changes: Sequence[Change],
-        response: asyncio.Future[list[int]],
+        response: PendingReply[list[int]],
     ) -> None:
         try:
             versions = [] if response.cancelled() else response.result()

@@ -33,7 +33,7 @@ from cacheservice.server.codecs import collections, decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.peer import key_operation
 from cacheservice.wire import flat
-from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatRequest, FlatResponse
+from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatPeerRequest, FlatRequest, FlatResponse
 from cacheservice.wire.format import CHECKED_BYTES, parse_request
 
 _MAX_TTL_MS: Final = round(MAX_TTL_SECONDS * 1_000)
@@ -51,9 +51,18 @@ def wanted_lease(request: FlatRequest) -> int:
 
 def row(request: FlatRequest, bounds: Bounds) -> Row:
     """Decodes a SET or SET_IF_ABSENT."""
-    decode.check_value(request.value, bounds)
-    ttl_ms = _within("ttl_ms", request.ttl_ms, 0, _MAX_TTL_MS)
-    return decode.key_(request.key), request.value, ttl_ms, _within("stale_ms", request.first, 0, _MAX_TTL_MS)
+    return _row(request.key, request.value, request.ttl_ms, request.first, bounds)
+
+
+def forwarded_row(request: FlatPeerRequest, bounds: Bounds) -> Row:
+    """Decodes a PEER_SET."""
+    return _row(request.key, request.value, request.ttl_ms, request.stale_ms, bounds)
+
+
+def _row(key: str, value: bytes, ttl_ms: int, stale_ms: int, bounds: Bounds) -> Row:
+    decode.check_value(value, bounds)
+    ttl_ms = _within("ttl_ms", ttl_ms, 0, _MAX_TTL_MS)
+    return decode.key_(key), value, ttl_ms, _within("stale_ms", stale_ms, 0, _MAX_TTL_MS)
 
 
 def operation(request: FlatRequest, bounds: Bounds) -> Operation:

@@ -24,16 +24,22 @@ from cacheservice.store import (
     Dictionary,
     Entry,
     Packed,
+    created_at,
     dead_before,
     is_collection,
     pack_all_plain,
+    pack_plain,
+    ttl_of,
     unpack_all_plain,
+    value_of,
     value_start,
 )
 from cacheservice.store.entry import FLAGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
+from cacheservice.wire.flat import OTHER_COPY, PLAIN_COPY, FlatPeerRequest
+from cacheservice.wire.format import parse_request
 
 _log = logging.getLogger(__name__)
 
@@ -130,6 +136,52 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
     if batch.groups:
         _mark_groups(changes, listed(batch.groups))
     return changes
+
+
+def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
+    """Encodes a change that travels alone. Returns None if it has a part that only `fill` can encode."""
+    if change.replaces or change.lease is not None or change.group is not None:
+        return None
+    if change.outbox_record is not None or change.compressed is not None:
+        return None
+    packed = change.packed if change.patch is None else None
+    if packed is not None and not packed[FLAGS] and packed >= dead_before(now + 1):
+        request = FlatPeerRequest(PLAIN_COPY, change.key, value_of(packed), ttl_of(packed, now))
+        request.version, request.age_ms = change.version, max(0, now - created_at(packed))
+    else:
+        entry = peer_pb2.ReplicaEntry()
+        _fill_entry(entry, change, now)
+        request = FlatPeerRequest(OTHER_COPY, "", entry.SerializeToString())
+    request.completions = change.completions
+    return request
+
+
+def from_flat(request: FlatPeerRequest, now: int, bounds: decode.Bounds) -> Change | None:
+    """Decodes a copy. Returns None if it violates a limit, and raises InvalidArgument if it is malformed."""
+    version, ttl_ms = request.version, request.ttl_ms
+    change: Change | None
+    if (
+        request.kind == PLAIN_COPY
+        and are_plain([request.key])
+        and len(request.value) <= bounds.max_value_bytes
+        and 1 <= version <= decode.MAX_VERSION
+        and max(ttl_ms, request.age_ms) <= decode.MAX_AGE_MS
+    ):
+        packed = pack_plain(request.value, version, now - request.age_ms, now + ttl_ms if ttl_ms else 0)
+        change = Change(request.key, version, packed)
+    else:
+        change = _checked(entry_in(request), now, bounds)
+    if change is not None:
+        change.completions = request.completions
+    return change
+
+
+def entry_in(request: FlatPeerRequest) -> peer_pb2.ReplicaEntry:
+    """Returns the entry of a flat copy as a message. Raises InvalidArgument if it is malformed."""
+    if request.kind == PLAIN_COPY:
+        return _row(request.key, request.version, request.value, request.ttl_ms, request.age_ms)
+    entry: peer_pb2.ReplicaEntry = parse_request(peer_pb2.ReplicaEntry.FromString, request.value)
+    return entry
 
 
 def _mark_groups(changes: list[Change | None], groups: list[peer_pb2.CopyGroup]) -> None:

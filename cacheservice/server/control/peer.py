@@ -29,6 +29,7 @@ from cacheservice.server.notifier import Notifier
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.scan import ClusterScan
 from cacheservice.v1 import peer_pb2
+from cacheservice.wire.flat import read_peer_request
 
 _Response = peer_pb2.PeerServiceExchangeResponse
 
@@ -88,6 +89,7 @@ class PeerServicer:
         stream = exchange.open_stream(partial(access.check_sender, context) if access.is_limited else None)
         return Pipeline(
             lambda request: begin(request, stream),
+            read=read_peer_request,
             shed=exchange.shed,
             on_slow=self._on_slow,
             budget=self._budget,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from asyncio import create_task
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from cachetools import LRUCache
 
@@ -24,15 +24,17 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Change, Result
+from cacheservice.node.operations import Change, GetOutcome, Result
 from cacheservice.node.primary import Primary
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.routing import MAX_HOPS
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.columns import Errors, Reads, Writes
+from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import MaybePending, internal_error, remaining_ms
 from cacheservice.server.codecs import columns as codec
 from cacheservice.server.codecs import decode, encode, replication
+from cacheservice.server.codecs import flat as flat_codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.exchange import ResponseHeads, pending_response
 from cacheservice.server.codecs.peer import (
@@ -48,13 +50,33 @@ from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.compressed import MAX_DICTIONARIES
+from cacheservice.wire.flat import (
+    MAX_FLAT_BYTES,
+    PEER_GET,
+    PEER_RESPONSE_TAG,
+    PEER_SET,
+    FlatPeerRequest,
+    FlatResponse,
+)
+from cacheservice.wire.format import parse_request
 from cacheservice.wire.status import to_status
 
 _Request = peer_pb2.PeerServiceExchangeRequest
 _Response = peer_pb2.PeerServiceExchangeResponse
 _Header = peer_pb2.PeerHeader
+_HIT: Final = int(GetOutcome.HIT)
 CheckSender = Callable[[str], None]
 """Raises PermissionDenied unless the caller's certificate is for the given node id."""
+
+
+class CheckedHeader:
+    """A serialised header whose protocol, cluster and receiver are right, and its fields that vary."""
+
+    def __init__(self, serialized: bytes, header: _Header) -> None:
+        self.serialized = serialized
+        self.from_node: str = header.from_node
+        self.caller: str = header.caller
+        self.ring_epoch: int = header.ring_epoch
 
 
 class IncomingStream:
@@ -63,6 +85,8 @@ class IncomingStream:
     def __init__(self, check_sender: CheckSender | None, decompressor: ReplicaDecompressor) -> None:
         self.check_sender = check_sender
         self.decompressor = decompressor
+        self.header: CheckedHeader | None = None
+        """The header of the latest flat request, which the next one is likely to repeat."""
 
 
 Handler = Callable[[_Request, _Header, IncomingStream], MaybePending]
@@ -121,8 +145,10 @@ class PeerExchange:
         decompressor = ReplicaDecompressor(self._dictionaries, self.replica_bounds.max_value_bytes, max_bytes)
         return IncomingStream(check_sender, decompressor)
 
-    def begin(self, request: _Request, stream: IncomingStream) -> MaybePending:
+    def begin(self, request: _Request | FlatPeerRequest, stream: IncomingStream) -> MaybePending:
         try:
+            if isinstance(request, FlatPeerRequest):
+                return self._flat(request, self._flat_header(request.header, stream))
             header = request.header
             self.check(header, stream.check_sender)
             if header.ring_epoch != self._ownership.ring_epoch():
@@ -136,20 +162,25 @@ class PeerExchange:
         except Exception:
             return self._error_response(request, internal_error())
 
-    def shed(self, request: _Request, waited: float, _expected: float) -> bytes | None:
+    def shed(self, request: _Request | FlatPeerRequest, waited: float, _expected: float) -> bytes | None:
         """Refuses a request whose timeout has passed in the queue, after `waited` seconds.
 
         Otherwise deducts the wait from the timeout. Replicated writes have no deadline within their term.
         """
         waited_ms = int(waited * 1_000)
-        call = self.calls.get(request.WhichOneof("request") or "") if waited_ms else None
-        if call is None or not call.expires:
+        if not (waited_ms and self._expires(request)):
             return None
         timeout_ms = request.timeout_ms or self._default_timeout_ms
         if waited_ms >= timeout_ms:
             return self._error_response(request, DeadlineExceeded("the caller's deadline has passed"))
         request.timeout_ms = timeout_ms - waited_ms
         return None
+
+    def _expires(self, request: _Request | FlatPeerRequest) -> bool:
+        if isinstance(request, FlatPeerRequest):
+            return not request.is_copy
+        call = self.calls.get(request.WhichOneof("request") or "")
+        return call is not None and call.expires
 
     def check(self, header: _Header, check_sender: CheckSender | None) -> None:
         """Refuses a request of another protocol, of a false sender, or for another cluster or node.
@@ -167,6 +198,66 @@ class PeerExchange:
             raise ClusterIdMismatch.of(self._cluster_id, header.cluster_id)
         if header.to_node != self._node_id:
             raise NodeIdMismatch.of(self._node_id, header.to_node)
+
+    def _flat_header(self, serialized: bytes, stream: IncomingStream) -> CheckedHeader:
+        """Checks the header of a flat request as `begin` checks others. Parses it only if it has changed."""
+        header = stream.header
+        if header is None or header.serialized != serialized:
+            parsed = parse_request(_Header.FromString, serialized)
+            self.check(parsed, stream.check_sender)
+            header = stream.header = CheckedHeader(serialized, parsed)
+        elif stream.check_sender is not None:
+            stream.check_sender(header.from_node)  # The access file may have changed.
+        if header.ring_epoch != self._ownership.ring_epoch():
+            self._gossip.peer_differs(header.from_node)
+        return header
+
+    def _flat(self, request: FlatPeerRequest, header: CheckedHeader) -> MaybePending:
+        """Does for one key what `replicate` and `owned` do for a batch."""
+        if request.is_copy:
+            return self._flat_copy(request, header.from_node)
+        timeout_ms = self._gateway.admit_forwarded(header.caller, request.timeout_ms or None)
+        if request.kind == PEER_GET:
+            return self._flat_read(request, self._primary.get_value(decode.key_(request.key)))
+        if request.kind != PEER_SET:
+            raise InvalidArgument.of("kind", "a FlatPeerKind", str(request.kind))
+        rows = [flat_codec.forwarded_row(request, self._bounds)]
+        left_ms = remaining_ms(timeout_ms, request.deadline_ms) or timeout_ms
+        writes = self._primary.set_many(rows, left_ms, (), request.term)
+        if isinstance(writes, Deferred):
+            encode_writes = partial(self._flat_written, request)
+            return pending_response(writes, encode_writes, partial(self._error_response, request))
+        return self._flat_written(request, writes)
+
+    def _flat_copy(self, request: FlatPeerRequest, sender: str) -> MaybePending:
+        change = replication.from_flat(request, self._clock.now_ms(), self.replica_bounds)
+        changes = [] if change is None else [change]
+        timeout_ms = request.timeout_ms or self._default_timeout_ms
+        held = self._replica.apply_replicated(changes, sender, request.term, timeout_ms)
+        if change is None:
+            sent = peer_pb2.Copies(others=[replication.entry_in(request)], other_positions=[0])
+            held = self._reject_invalid(sent, [None], held)
+        if isinstance(held, Deferred):
+            return self._respond(request, held, _replicate_response)
+        return self._serialize_flat(request, FlatResponse(0, b"", held[0]))
+
+    def _flat_read(self, request: FlatPeerRequest, reads: bytes | Reads | None) -> bytes:
+        if isinstance(reads, bytes):
+            if len(reads) < MAX_FLAT_BYTES:
+                return self._serialize_flat(request, FlatResponse(_HIT, reads))
+            reads = Reads([_HIT], [reads])
+        if reads is None or not reads.has_values_only() or len(reads.values[0]) >= MAX_FLAT_BYTES:
+            return self._serialize(request, _columns_response(reads))
+        return self._serialize_flat(request, FlatResponse(reads.outcomes[0], reads.values[0]))
+
+    def _flat_written(self, request: FlatPeerRequest, writes: Writes | None) -> bytes:
+        if writes is None or writes.errors:
+            return self._serialize(request, _columns_response(writes))
+        return self._serialize_flat(request, FlatResponse(0, b"", writes.versions[0], writes.replicas[0]))
+
+    def _serialize_flat(self, request: FlatPeerRequest, response: FlatResponse) -> bytes:
+        epoch = self._ownership.ring_epoch()
+        return response.serialize(request.request_id, epoch, clock_ms(), PEER_RESPONSE_TAG)
 
     def in_task(self, handler: Callable[[_Request], Coroutine[Any, Any, _Response]]) -> Handler:
         """Returns a handler that runs a coroutine function in a task of its own."""
@@ -265,7 +356,10 @@ class PeerExchange:
         return self._serialize(request, _Response(topics=self._topics(request.topics, header.from_node)))
 
     def _respond(
-        self, request: _Request, result: MaybeDeferred[Any], to_response: Callable[[Any], _Response]
+        self,
+        request: _Request | FlatPeerRequest,
+        result: MaybeDeferred[Any],
+        to_response: Callable[[Any], _Response],
     ) -> MaybePending:
         if not isinstance(result, Deferred):
             return self._serialize(request, to_response(result))
@@ -285,11 +379,11 @@ class PeerExchange:
             decompressor.decompress(changes, request.compressed)
         return changes
 
-    def _serialize(self, request: _Request, response: _Response) -> bytes:
+    def _serialize(self, request: _Request | FlatPeerRequest, response: _Response) -> bytes:
         body: bytes = response.SerializeToString()
         return self._heads.of(request.request_id, self._ownership.ring_epoch()) + body
 
-    def _error_response(self, request: _Request, error: CacheServiceError) -> bytes:
+    def _error_response(self, request: _Request | FlatPeerRequest, error: CacheServiceError) -> bytes:
         return self._serialize(request, _Response(error=to_status(error)))
 
     def _reject_invalid(

@@ -38,14 +38,8 @@ class PeerStream:
 
     def __init__(self, open_stream: OpenStream, on_silence: Callable[[], None] | None = None) -> None:
         self._open_stream = open_stream
-        self._requests = RequestBatcher(self._start, on_silence)
-        self.submit = self._requests.submit
+        self.requests = RequestBatcher(self._start, on_silence)
         self._task: asyncio.Task[None] | None = None
-
-    @property
-    def call_id(self) -> object:
-        """See `RequestBatcher.call_id`."""
-        return self._requests.call_id
 
     def _start(self) -> None:
         # The stream outlives the call that opens it, so its logs must not inherit that call's trace.
@@ -53,7 +47,7 @@ class PeerStream:
 
     async def finish(self, seconds: float | None) -> None:
         """Closes the stream once all requests have completed, or after `seconds`."""
-        if outstanding := self._requests.outstanding:
+        if outstanding := self.requests.outstanding:
             await asyncio.wait([request.future for request in outstanding], timeout=seconds)
         await self.close()
 
@@ -62,36 +56,36 @@ class PeerStream:
             self._task.cancel()
             await asyncio.wait((self._task,))
             # A task that is cancelled before its first step does not run its `finally` block.
-            self._requests.is_running = False
-            self._requests.ended("the connection was closed", maybe_executed=False)
+            self.requests.is_running = False
+            self.requests.ended("the connection was closed", maybe_executed=False)
 
     async def _run(self) -> None:
         """Serves until the stream ends. Reopens it if requests arrived while it was closing."""
         try:
             await self._serve()
-            while self._requests.are_waiting:
+            while self.requests.are_waiting:
                 await self._serve()
         finally:
-            self._requests.is_running = False
+            self.requests.is_running = False
 
     async def _serve(self) -> None:
         """Opens a stream, and sends and receives until it ends."""
         stream: ClientCall | None = None
         reason, maybe_executed, is_refused = "the connection was closed", True, False
         try:
-            stream = await self._open_stream(self._requests.receive, self._requests.wake)
-            self._requests.opened(stream)
+            stream = await self._open_stream(self.requests.receive, self.requests.wake)
+            self.requests.opened(stream)
             await stream.finished()
             reason, maybe_executed = "it is about to stop", False
         except ConnectFailed as failure:
             reason, is_refused = str(failure), failure.is_refused
             # A timeout has paced the attempts already, and may be due to a stall of this process.
             if not isinstance(from_call(*failure.status), DeadlineExceeded):
-                self._requests.refuse(reason, REFUSAL_SECONDS)
+                self.requests.refuse(reason, REFUSAL_SECONDS)
         except CallFailed as failure:
             reason = from_call(*failure.status).message
         finally:
-            self._requests.ended(reason, maybe_executed=maybe_executed, is_refused=is_refused)
+            self.requests.ended(reason, maybe_executed=maybe_executed, is_refused=is_refused)
             if stream is not None:
                 await stream.close()
 

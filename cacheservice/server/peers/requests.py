@@ -2,21 +2,16 @@
 
 The clients have a batcher of their own, in client/batching/batcher.py, because they collect single operations
 into columns, while a node forwards requests that are complete.
-
-Replication and forwarding requests, most of the traffic between nodes, are built here too, because this
-module is compiled.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable
 from math import inf
 from typing import Any, Final, Protocol
 
-from cacheservice.clock import Clock
 from cacheservice.errors import (
     CacheServiceError,
     ClusterIdMismatch,
@@ -29,24 +24,19 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SLOW_SECONDS
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
+from cacheservice.node.cluster.replies import PendingReply
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import (
-    Change,
-    Operation,
-    ReadCollection,
-    Result,
-    Set,
-    Transaction,
-    WriteCollection,
-)
-from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.traces import TRACES
-from cacheservice.server.codecs import replication
-from cacheservice.server.codecs.columns import listed
-from cacheservice.server.codecs.peer import fill_operation, fill_request_ids, result_from_proto
 from cacheservice.server.codecs.replication import ReplicaCompressor
 from cacheservice.v1 import cache_pb2, peer_pb2
+from cacheservice.wire.flat import (
+    MAX_FLAT_BYTES,
+    PEER_RESPONSE_TAG,
+    FlatPeerRequest,
+    FlatResponse,
+    read_response,
+)
 from cacheservice.wire.status import from_status
 
 _log = logging.getLogger(__name__)
@@ -57,6 +47,8 @@ CHECK_SECONDS = 0.1
 """Interval at which a connection with requests in flight is checked for an outage."""
 SILENT_SECONDS = 0.4
 """Time without any response after which a timeout moves new requests to a new connection."""
+MAX_CACHED: Final = 1_000
+"""Maximum number of cached headers. The cache is then cleared, as some of its nodes will have left."""
 
 
 class StreamEnded(Exception):
@@ -69,30 +61,56 @@ class StreamEnded(Exception):
         self.is_refused = is_refused
 
 
-class PeerRequest:
+class PeerRequest(PendingReply[Any]):
     """A caller's request, whose rows can be combined with those of other requests.
 
     Requests with the same `kind` can be sent together; those with an empty `kind` are sent alone. `size` is
-    the approximate payload in bytes. `to_request` creates the message from the rows of all requests in it,
-    and `rows_of` returns the response to each row, in order (or the whole response, if `kind` is empty).
-    `failed`, if given, handles errors instead of raising them from `future`. With `has_changes`, the rows are
-    changes, whose values may be sent compressed.
+    the approximate payload in bytes. With `has_changes`, the rows are changes, whose values may be sent
+    compressed.
     """
 
-    __slots__ = (
-        "deadline",
-        "failed",
-        "future",
-        "has_changes",
-        "kind",
-        "rows",
-        "rows_of",
-        "size",
-        "timeout_ms",
-        "to_request",
-        "traces",
-        "was_sent",
-    )
+    def __init__(self, kind: str, rows: list[Any], size: int, timeout_ms: int, has_changes: bool) -> None:
+        super().__init__()
+        self.kind = kind
+        self.rows = rows
+        self.size = size
+        self.timeout_ms = timeout_ms
+        self.was_sent = False
+        self.traces = TRACES.get()
+        self.has_changes = has_changes
+        self.deadline = 0.0
+        """When the request times out, in seconds of the event loop's clock."""
+
+    def to_request(self, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
+        """Creates the message from the rows of all requests in it."""
+        raise NotImplementedError
+
+    def rows_of(self, response: peer_pb2.PeerServiceExchangeResponse) -> list[Any]:
+        """Returns the response to each row of the message; or the whole response, if `kind` is empty."""
+        raise NotImplementedError
+
+    def result_of(self, rows: list[Any]) -> Any:
+        """Returns the result, given the responses to this request's rows."""
+        return rows
+
+    def to_flat(self) -> FlatPeerRequest | None:
+        """Returns the flat form of a request with one row, if it has one."""
+        return None
+
+    def flat_result_of(self, response: FlatResponse) -> Any:
+        raise NotImplementedError
+
+    def failed(self, error: Exception) -> None:
+        """Completes `future` after an error."""
+        self.future.set_exception(error)
+
+    def fail(self, error: Exception) -> None:
+        if not self.done():
+            self.failed(error)
+
+
+class CustomRequest(PeerRequest):
+    """A request that gets `to_request` and `rows_of` as functions."""
 
     def __init__(
         self,
@@ -102,33 +120,17 @@ class PeerRequest:
         timeout_ms: int,
         to_request: Callable[[list[Any]], peer_pb2.PeerServiceExchangeRequest],
         rows_of: Callable[[peer_pb2.PeerServiceExchangeResponse], list[Any]],
-        failed: Callable[[PeerRequest, Exception], None] | None = None,
         has_changes: bool = False,
     ) -> None:
-        self.kind = kind
-        self.rows = rows
-        self.size = size
-        self.timeout_ms = timeout_ms
-        self.to_request = to_request
-        self.rows_of = rows_of
-        self.future: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        self.was_sent = False
-        self.traces = TRACES.get()
-        self.failed = failed
-        self.has_changes = has_changes
-        self.deadline = 0.0
-        """When the request times out, in seconds of the event loop's clock."""
+        super().__init__(kind, rows, size, timeout_ms, has_changes)
+        self._to_request = to_request
+        self._rows_of = rows_of
 
-    def succeed(self, rows: list[Any]) -> None:
-        if not self.future.done():
-            self.future.set_result(rows)
+    def to_request(self, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
+        return self._to_request(rows)
 
-    def fail(self, error: Exception) -> None:
-        if not self.future.done():
-            if self.failed is not None:
-                self.failed(self, error)
-            else:
-                self.future.set_exception(error)
+    def rows_of(self, response: peer_pb2.PeerServiceExchangeResponse) -> list[Any]:
+        return self._rows_of(response)
 
 
 def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
@@ -154,7 +156,7 @@ class RequestSink(Protocol):
     @property
     def is_blocked(self) -> bool: ...
 
-    def send(self, message: bytes) -> None: ...
+    def send(self, message: bytes, is_alone: bool = False) -> None: ...
 
 
 class OpenCall(Protocol):
@@ -206,33 +208,42 @@ class RequestBatcher:
         """Set once the peer has announced on this stream that it accepts compressed values."""
         self._last_id = 0
         self._is_scheduled = False
+        self._was_idle = False
+        """Whether the latest request found no other one queued or in flight."""
 
     @property
     def are_waiting(self) -> bool:
-        return any(not request.future.done() for request in self._pending)
+        return any(not request.done() for request in self._pending)
 
     @property
     def outstanding(self) -> list[PeerRequest]:
         """All requests that are queued or in flight."""
         return [*(each for batch in self._in_flight.values() for each in batch), *self._pending]
 
-    def submit(self, request: PeerRequest) -> asyncio.Future[list[Any]]:
-        """Queues the request and returns a future of its results, one per row.
+    def submit(self, request: PeerRequest) -> None:
+        """Queues the request, or sends it at once if it has one row and is unlikely to get company.
 
-        The future raises StreamEnded if the stream ends first, TimeoutError after the request's timeout_ms,
-        or the error in the peer's response.
+        It fails with StreamEnded if the stream ends first, with TimeoutError after its timeout_ms, or with
+        the error in the peer's response.
         """
+        now, call = self._loop.time(), self._call
         if not self.is_running:
-            if self._loop.time() < self._refuses_until:
+            if now < self._refuses_until:
                 request.fail(StreamEnded(self._refusal, was_sent=False, is_refused=self._is_refused))
-                return request.future
+                return
             self.is_running = True
             self._connect()
-        self._pending.append(request)
-        request.deadline = self._loop.time() + request.timeout_ms / 1_000
+        request.deadline = now + request.timeout_ms / 1_000
         self._expire_by(request.deadline)
-        self.wake()
-        return request.future
+        # The first request of a burst finds the stream idle too, and the others would have to wait for it.
+        is_idle = not (self._pending or self._in_flight)
+        is_alone = is_idle and self._was_idle and len(request.rows) == 1
+        self._was_idle = is_idle
+        if is_alone and call is not None and not call.stream.is_blocked:
+            self._send_message([request], call, now, True)
+        else:
+            self._pending.append(request)
+            self.wake()
 
     def _expire_by(self, deadline: float) -> None:
         if deadline < self._expires_at:
@@ -250,7 +261,7 @@ class RequestBatcher:
                 request.fail(TimeoutError())
             else:
                 earliest = min(earliest, request.deadline)
-        self._pending = [request for request in self._pending if not request.future.done()]
+        self._pending = [request for request in self._pending if not request.done()]
         if self._in_flight:
             earliest = min(earliest, now + CHECK_SECONDS)
             self._check_connection(now)
@@ -285,17 +296,25 @@ class RequestBatcher:
         call = self._call
         if call is None:
             return
-        stream = call.stream
+        while self._pending and not call.stream.is_blocked and (requests := self._take()):
+            if not self._send_message(requests, call, self._loop.time(), False):
+                break
+
+    def _send_message(self, requests: list[PeerRequest], call: OpenCall, now: float, is_alone: bool) -> bool:
+        """Sends the requests in one message. Returns False if the call has ended instead."""
         try:
-            while self._pending and not stream.is_blocked and (requests := self._take()):
-                stream.send(self._start(requests, call))
+            self._start(requests, now)
+            message = self._flat(requests[0], call) if len(requests) == 1 else None
+            call.stream.send(message or self._serialize(requests, call), is_alone)
         except Exception:
             _log.exception("bug in a stream to a peer; reopening it")
             call.cancel()
+            return False
+        return True
 
-    def _start(self, requests: list[PeerRequest], call: OpenCall) -> bytes:
-        """Records that the requests are in flight, and returns their serialised message."""
-        first, now = requests[0], self._loop.time()
+    def _start(self, requests: list[PeerRequest], now: float) -> None:
+        """Records that the requests are in flight."""
+        first = requests[0]
         self._last_id += 1
         self._in_flight[self._last_id] = requests
         if first.kind:
@@ -305,6 +324,21 @@ class RequestBatcher:
         if self._silent_since == inf:
             self._silent_since = now
             self._expire_by(now + SILENT_SECONDS)
+
+    def _flat(self, request: PeerRequest, call: OpenCall) -> bytes | None:
+        """Returns the flat message of a request that travels alone, or None if it needs the other form."""
+        is_small = len(request.rows) == 1 and request.size < MAX_FLAT_BYTES
+        flat = request.to_flat() if is_small and not request.traces else None
+        if flat is None:
+            return None
+        request.was_sent = True
+        flat.request_id, flat.timeout_ms = self._last_id, request.timeout_ms
+        if not request.has_changes:
+            flat.deadline_ms = call.clock.deadline_ms(request.deadline)
+        return flat.serialize()
+
+    def _serialize(self, requests: list[PeerRequest], call: OpenCall) -> bytes:
+        first = requests[0]
         message = self._message(first, [row for each in requests for row in each.rows])
         timeout_ms, deadline = 0, inf
         for each in requests:
@@ -336,7 +370,7 @@ class RequestBatcher:
         left: list[PeerRequest] = []
         rows = size = 0
         for request in self._pending:
-            if request.future.done():
+            if request.done():
                 continue
             kind = requests[0].kind if requests else request.kind
             rows += len(request.rows) if request.kind == kind else 0
@@ -359,13 +393,14 @@ class RequestBatcher:
         return requests
 
     def receive(self, message: bytes) -> None:
+        flat = read_response(message, PEER_RESPONSE_TAG)
+        if flat is not None:
+            for request in self._end(flat.batch_id, flat.clock_ms):
+                if not request.done():
+                    request.deliver(request.flat_result_of(flat))
+            return
         response = peer_pb2.PeerServiceExchangeResponse.FromString(message)
-        request_id: int = response.request_id
-        requests = self._in_flight.pop(request_id, [])
-        self._unblock(request_id)
-        self._silent_since = self._loop.time() if self._in_flight else inf
-        if self._call is not None:
-            self._call.clock.observe(response.clock_ms)
+        requests = self._end(response.request_id, response.clock_ms)
         error: CacheServiceError | None = None
         rows: list[Any] = []
         if response.HasField("error"):
@@ -382,9 +417,18 @@ class RequestBatcher:
             end = start + len(request.rows) if request.kind else len(rows)
             if error is not None:
                 request.fail(error)
-            else:
-                request.succeed(rows[start:end])
+            elif not request.done():
+                request.future.set_result(request.result_of(rows[start:end]))
             start = end
+
+    def _end(self, request_id: int, clock_ms: int) -> list[PeerRequest]:
+        """Records the response to a message, and returns its requests."""
+        requests = self._in_flight.pop(request_id, [])
+        self._unblock(request_id)
+        self._silent_since = self._loop.time() if self._in_flight else inf
+        if self._call is not None:
+            self._call.clock.observe(clock_ms)
+        return requests
 
     def _unblock(self, request_id: int) -> None:
         if self._blocking.pop(request_id, None) is not None and self._pending:
@@ -434,13 +478,13 @@ class PeerHeaders:
         self._cluster_id = cluster_id
         self._node_id = node_id
         self._ring_epoch = 0
-        self._envelopes: dict[str, bytes] = {}
-        """A serialised envelope by receiver. Parsing it is one call into protobuf, not one for each field."""
+        self._serialized: dict[tuple[str, str], bytes] = {}
+        """The serialised header by receiver and caller."""
 
     def route_by(self, ring_epoch: int) -> None:
         """Sets the ring epoch of all later headers."""
         self._ring_epoch = ring_epoch
-        self._envelopes.clear()
+        self._serialized.clear()
 
     def to(self, node_id: str) -> peer_pb2.PeerHeader:
         return peer_pb2.PeerHeader(
@@ -452,135 +496,19 @@ class PeerHeaders:
             oldest_protocol=OLDEST_PROTOCOL,
         )
 
+    def serialized(self, node_id: str, caller: str) -> bytes:
+        found = self._serialized.get((node_id, caller))
+        if found is None:
+            if len(self._serialized) >= MAX_CACHED:
+                self._serialized.clear()
+            header = self.to(node_id)
+            header.caller = caller
+            found = self._serialized[node_id, caller] = header.SerializeToString()
+        return found
+
     def envelope(self, node_id: str, term: int = 0, caller: str = "") -> peer_pb2.PeerServiceExchangeRequest:
         """Returns a new message to the node, which has its header but no request yet."""
-        serialized = self._envelopes.get(node_id)
-        if serialized is None:
-            serialized = peer_pb2.PeerServiceExchangeRequest(header=self.to(node_id)).SerializeToString()
-            self._envelopes[node_id] = serialized
-        envelope = peer_pb2.PeerServiceExchangeRequest.FromString(serialized)
+        envelope = peer_pb2.PeerServiceExchangeRequest()
+        envelope.header.MergeFromString(self.serialized(node_id, caller))
         envelope.term = term
-        if caller:
-            envelope.header.caller = caller
         return envelope
-
-
-class ReplicateRequests:
-    """Creates the requests that send changes to a replica."""
-
-    def __init__(self, headers: PeerHeaders, clock: Clock) -> None:
-        self._headers = headers
-        self._clock = clock
-
-    def of(self, node_id: str, changes: Sequence[Change], term: int, timeout_ms: int) -> PeerRequest:
-        """Creates a request that replicates the changes to the node.
-
-        Its future returns the version that the node then holds for each change, or 0 for a rejected one. It
-        raises PeerUnreachable if the node does not respond.
-        """
-        size = replicated_bytes(changes)
-        request, failed = partial(self._request, node_id, term), partial(_failed, node_id)
-        return PeerRequest(
-            f"replicate {term}", list(changes), size, timeout_ms, request, _versions, failed, True
-        )
-
-    def _request(self, node_id: str, term: int, rows: list[Change]) -> peer_pb2.PeerServiceExchangeRequest:
-        request = self._headers.envelope(node_id, term)
-        replication.fill(request.replicate.copies, rows, self._clock.now_ms())
-        return request
-
-
-def replicated_bytes(changes: Sequence[Change]) -> int:
-    size = 0
-    for change in changes:
-        size += change.size + len(change.completions)
-    return size
-
-
-def _versions(response: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
-    return listed(response.replicate.versions)
-
-
-def _failed(node_id: str, request: PeerRequest, error: Exception) -> None:
-    converted = unreachable(node_id, error, was_sent=request.was_sent)
-    if isinstance(converted, PeerUnreachable):
-        request.future.set_exception(converted)
-    else:
-        _log.warning("%s rejected replicated writes: %s", node_id, error)
-        request.future.set_exception(PeerUnreachable(node_id, str(error), maybe_executed=True))
-
-
-MAX_ROUTES: Final = 1_000
-"""Maximum number of cached routes. The cache is then cleared, as some of its nodes will have left."""
-
-
-class ForwardRoute:
-    """Destination, hop limit, caller and term. Operations with one route can share a message."""
-
-    def __init__(self, headers: PeerHeaders, node_id: str, hops_left: int, caller: str, term: int) -> None:
-        self._headers = headers
-        self._node_id = node_id
-        self.hops_left = hops_left
-        self.caller = caller
-        self.term = term
-        self.kind = f"forward {hops_left} {term} {caller}"
-
-    def request(self, rows: list[Operation]) -> peer_pb2.PeerServiceExchangeRequest:
-        request = self._headers.envelope(self._node_id, self.term, self.caller)
-        forward = request.forward
-        forward.hops_left = self.hops_left
-        add = forward.operations.add
-        for row in rows:
-            fill_operation(add(), row)
-        fill_request_ids(forward, rows)
-        return request
-
-    def failed(self, request: PeerRequest, error: Exception) -> None:
-        converted = unreachable(self._node_id, error, was_sent=request.was_sent)
-        if isinstance(converted, CacheServiceError) and not isinstance(converted, PeerUnreachable):
-            request.future.set_result([converted] * len(request.rows))
-        else:
-            request.future.set_exception(converted)
-
-
-class ForwardRequests:
-    def __init__(self, headers: PeerHeaders) -> None:
-        self._headers = headers
-        self._routes: dict[str, ForwardRoute] = {}
-        """The last route to each node, which the next request is likely to reuse."""
-
-    def of(
-        self,
-        node_id: str,
-        operations: Sequence[Operation],
-        hops_left: int,
-        timeout_ms: int,
-        *,
-        alone: bool,
-        term: int = 0,
-    ) -> PeerRequest:
-        """Creates a request that forwards the operations to the node; see `Transport.forward`.
-
-        Its future returns a Result per operation, or raises PeerUnreachable if the node does not respond.
-        """
-        rows = list(operations)
-        size = 0
-        for row in rows:
-            if isinstance(row, Set):
-                size += len(row.value)
-            elif isinstance(row, (ReadCollection, WriteCollection)):
-                size += row.request.ByteSize()
-            elif isinstance(row, Transaction):
-                size += row.request.size()
-        caller: str = CALLER.get()
-        route = self._routes.get(node_id)
-        if route is None or route.caller != caller or route.hops_left != hops_left or route.term != term:
-            if len(self._routes) >= MAX_ROUTES:
-                self._routes.clear()
-            route = self._routes[node_id] = ForwardRoute(self._headers, node_id, hops_left, caller, term)
-        kind = "" if alone else route.kind
-        return PeerRequest(kind, rows, size, timeout_ms, route.request, _results, route.failed)
-
-
-def _results(response: peer_pb2.PeerServiceExchangeResponse) -> list[Result]:
-    return [result_from_proto(result) for result in listed(response.forward.results)]

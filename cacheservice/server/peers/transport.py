@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, cast
 
@@ -12,27 +11,23 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
-from cacheservice.node.operations import Change, Operation, Result, bytes_in
+from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 from cacheservice.node.pubsub.transport import Interest
 from cacheservice.node.region_messages import Request, Response
-from cacheservice.node.shard.columns import Reads, Row, Writes
-from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import Applied, RangeTombstone
-from cacheservice.server.codecs import columns as column_codec
 from cacheservice.server.codecs import configuration, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.codecs import regions as region_codec
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.server.peers.dispatcher import FORWARDS, STREAMS, Dispatcher
 from cacheservice.server.peers.requests import (
-    ForwardRequests,
+    CustomRequest,
     PeerHeaders,
     PeerRequest,
-    ReplicateRequests,
     StreamEnded,
-    replicated_bytes,
     unreachable,
 )
 from cacheservice.telemetry.latency import OWNERS, REPLICAS, WaitingFor
@@ -41,32 +36,6 @@ from cacheservice.v1.topics_pb2 import PublishRequest
 from cacheservice.wire.status import from_status
 
 _Request = peer_pb2.PeerServiceExchangeRequest
-_NO_ADDRESS = "has no known address"
-FORWARDS = "forwards"
-REPLICATION = "copies"
-STREAMS = {
-    "forward": FORWARDS,
-    "owned": FORWARDS,
-    "scan": FORWARDS,
-    "export": FORWARDS,
-    "replicate": REPLICATION,
-    "reading": REPLICATION,
-    "invalidate": REPLICATION,
-    "held": "handoff",
-    "hand_over": "handoff",
-    "hints": "handoff",
-    "offer": "handoff",
-    "agree": "agreement",
-    "regions": "regions",
-    "topics": "topics",
-}
-"""The traffic class of each call, by its field in the envelope. Each class has a stream of its own per peer.
-
-Handoff has low priority and must not delay anything else. Forwarded operations wait for replication, so
-replication must not queue behind them: two nodes that forward to each other could deadlock.
-"""
-LARGE_BYTES = 256 * 1024
-"""Minimum size of requests that have streams of their own, so that smaller ones do not wait for them."""
 
 
 class GrpcTransport:
@@ -86,13 +55,11 @@ class GrpcTransport:
         It is None if there are no such keys.
         """
         self._bounds = bounds
-        self._awaits_disk = awaits_disk
-        self._channels = channels
         self._clock = clock
-        self._addresses: dict[str, str] = {}
         self._headers = PeerHeaders(cluster_id, node_id)
-        self._replicate_requests = ReplicateRequests(self._headers, clock)
-        self._forwards = ForwardRequests(self._headers)
+        self._dispatcher = dispatcher = Dispatcher(self._headers, channels.streams, clock, awaits_disk)
+        self.forward, self.read, self.write = dispatcher.forward, dispatcher.read, dispatcher.write
+        self.replicate, self.lane = dispatcher.replicate, dispatcher.lane
         self.topics = GrpcTopicTransport(self._headers, self._call)
 
     def route_by(self, ring_epoch: int) -> None:
@@ -101,76 +68,7 @@ class GrpcTransport:
 
     def set_addresses(self, addresses: dict[str, str]) -> None:
         """Replaces the addresses of all members, by node id."""
-        self._addresses = addresses
-
-    def forward(
-        self,
-        node_id: str,
-        operations: Sequence[Operation],
-        *,
-        hops_left: int,
-        timeout_ms: int,
-        alone: bool = False,
-        term: int = 0,
-    ) -> asyncio.Future[list[Result]]:
-        request = self._forwards.of(node_id, operations, hops_left, timeout_ms, alone=alone, term=term)
-        if self._awaits_disk is not None:
-            self._separate_durable(request, [operation.key for operation in operations])
-        return self._send(node_id, "forward", request)
-
-    async def read(
-        self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
-    ) -> Reads | None:
-        def to_request(rows: list[str]) -> _Request:
-            envelope = self._headers.envelope(node_id, caller=caller)
-            envelope.owned.batch.get.CopyFrom(cache_pb2.GetColumns(keys=rows, values_only=values_only))
-            return envelope
-
-        caller = CALLER.get()
-        kind = f"read {values_only} {caller}"
-        request = PeerRequest(kind, list(keys), 0, timeout_ms, to_request, column_codec.read_rows)
-        try:
-            rows = await self._call(node_id, "owned", request)
-        except CacheServiceError:
-            return None
-        return column_codec.reads_of(rows, values_only=values_only) if rows else None
-
-    async def write(
-        self, node_id: str, rows: Sequence[Row], *, timeout_ms: int, term: int = 0
-    ) -> Writes | None:
-        def to_request(rows: list[Row]) -> _Request:
-            keys, values, ttl_ms, stale_ms = zip(*rows, strict=True)
-            columns = cache_pb2.SetColumns(keys=keys, values=values, ttl_ms=ttl_ms, stale_ms=stale_ms)
-            envelope = self._headers.envelope(node_id, term)
-            envelope.owned.batch.set.CopyFrom(columns)
-            return envelope
-
-        size = sum(len(row[1]) for row in rows)
-        request = PeerRequest(
-            f"write {term}", list(rows), size, timeout_ms, to_request, column_codec.written_rows
-        )
-        if self._awaits_disk is not None:
-            self._separate_durable(request, [row[0] for row in rows])
-        try:
-            written = await self._call(node_id, "owned", request)
-        except CacheServiceError:
-            return None
-        return column_codec.writes_of(written) if written else None
-
-    def replicate(
-        self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
-    ) -> asyncio.Future[list[int]]:
-        request = self._replicate_requests.of(node_id, changes, term, timeout_ms)
-        if self._awaits_disk is not None:
-            self._separate_durable(request, [change.key for change in changes])
-        return self._send(node_id, "replicate", request)
-
-    def lane(self, node_id: str, changes: Sequence[Change]) -> object:
-        address, awaits_disk = self._addresses.get(node_id), self._awaits_disk
-        if address is None:
-            return None
-        stream = self._channels.streams[address, node_id, _stream_for("replicate", replicated_bytes(changes))]
-        return stream.call_id, awaits_disk is not None and any(awaits_disk(each.key) for each in changes)
+        self._dispatcher.addresses = addresses
 
     async def held(
         self, node_id: str, keys: Sequence[str], *, term: int, are_used: bool, timeout_ms: int
@@ -195,7 +93,7 @@ class GrpcTransport:
             replication.fill(envelope.hand_over.copies, rows, self._clock.now_ms())
             return envelope
 
-        request = PeerRequest("", list(changes), 0, timeout_ms, to_request, _whole, has_changes=True)
+        request = CustomRequest("", list(changes), 0, timeout_ms, to_request, _whole, has_changes=True)
         [response] = await self._call(node_id, "hand_over", request)
         return list(response.hand_over.versions)
 
@@ -222,7 +120,9 @@ class GrpcTransport:
             replication.fill(envelope.offer.copies, rows, self._clock.now_ms())
             return envelope
 
-        await self._call(node_id, "offer", PeerRequest("", list(changes), 0, timeout_ms, to_request, _whole))
+        await self._call(
+            node_id, "offer", CustomRequest("", list(changes), 0, timeout_ms, to_request, _whole)
+        )
 
     async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:
         def to_request(_: list[object]) -> _Request:
@@ -230,7 +130,7 @@ class GrpcTransport:
             envelope.regions.request.CopyFrom(region_codec.request_to_proto(request, self._clock.now_ms()))
             return envelope
 
-        sent = PeerRequest("", [], bytes_in(request.entries), timeout_ms, to_request, _whole)
+        sent = CustomRequest("", [], bytes_in(request.entries), timeout_ms, to_request, _whole)
         [response] = await self._call(node_id, "regions", sent)
         try:
             return region_codec.response_from_proto(response.regions, self._clock.now_ms(), self._bounds)
@@ -279,19 +179,6 @@ class GrpcTransport:
         request = peer_pb2.ExportNodeRequest(request=export)
         return (await self._ask(node_id, "export", request, timeout_ms)).export
 
-    def _separate_durable(self, request: PeerRequest, keys: Sequence[str]) -> None:
-        """Batches requests that wait for a disk sync separately, so that they do not delay other requests."""
-        if request.kind and self._awaits_disk is not None and any(map(self._awaits_disk, keys)):
-            request.kind += " to disk"
-
-    def _send(self, node_id: str, call: str, request: PeerRequest) -> asyncio.Future[list[Any]]:
-        """Sends the request, and returns the future of its results. The request handles errors itself."""
-        address = self._addresses.get(node_id)
-        if address is None:
-            request.fail(StreamEnded(_NO_ADDRESS, was_sent=False))
-            return request.future
-        return self._channels.streams[address, node_id, _stream_for(call, request.size)].submit(request)
-
     async def _ask(
         self, node_id: str, call: str, body: ProtoMessage, timeout_ms: int, term: int = 0
     ) -> peer_pb2.PeerServiceExchangeResponse:
@@ -308,16 +195,12 @@ class GrpcTransport:
         is_forwarded = STREAMS[call] == FORWARDS
         try:
             with WaitingFor(OWNERS if is_forwarded else REPLICAS):
-                return await self._send(node_id, call, request)
+                return cast("list[Any]", await self._dispatcher.send(node_id, call, request))
         except (StreamEnded, TimeoutError, CacheServiceError) as error:
             failure = unreachable(node_id, error, was_sent=request.was_sent)
             if isinstance(failure, CacheServiceError) and not is_forwarded:
                 failure = PeerUnreachable(node_id, failure.message, maybe_executed=False)
             raise failure from None
-
-
-def _stream_for(call: str, size: int) -> str:
-    return STREAMS[call] if size < LARGE_BYTES else f"large {STREAMS[call]}"
 
 
 def _unbatched(
@@ -330,7 +213,7 @@ def _unbatched(
         getattr(envelope, call).CopyFrom(body)
         return envelope
 
-    return PeerRequest("", [], 0, timeout_ms, to_request, _whole)
+    return CustomRequest("", [], 0, timeout_ms, to_request, _whole)
 
 
 def _whole(response: peer_pb2.PeerServiceExchangeResponse) -> list[peer_pb2.PeerServiceExchangeResponse]:
@@ -354,7 +237,7 @@ class GrpcTopicTransport:
             return envelope
 
         message = PublishRequest(topic=topic, value=value)
-        request = PeerRequest(
+        request = CustomRequest(
             "publish",
             [message],
             len(value),

@@ -12,6 +12,8 @@ from heapq import heappush, heappushpop, nlargest
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from google.protobuf.message import DecodeError
+
 from cacheservice.keys import namespace_of
 from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, OTHERS
 from cacheservice.rpc.server import OnSlow
@@ -19,7 +21,7 @@ from cacheservice.telemetry.latency import QUEUE, REASONS, CallWaits
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import flat
-from cacheservice.wire.flat import FlatRequest
+from cacheservice.wire.flat import FlatPeerRequest, FlatRequest
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
 MINUTES: Final = 5
@@ -101,7 +103,8 @@ class SlowCalls:
         return self._add_of_node
 
     def _add_of_node(self, request: Any, waits: CallWaits, queued: float, seconds: float) -> None:
-        if not request.HasField("agree"):  # Heartbeats and votes are no calls of an application.
+        # Heartbeats and votes are no calls of an application.
+        if isinstance(request, FlatPeerRequest) or not request.HasField("agree"):
             self.add(describe_peer_request, request, waits, queued, seconds)
 
     def slowest(self) -> list[pb.SlowCall]:
@@ -149,8 +152,16 @@ def describe_batch(caller: str, request: cache_pb2.ExchangeRequest | FlatRequest
     return f"{EXCHANGE[1:]} {kind}", key, caller
 
 
-def describe_peer_request(request: peer_pb2.PeerServiceExchangeRequest) -> CallDescription:
+def describe_peer_request(request: peer_pb2.PeerServiceExchangeRequest | FlatPeerRequest) -> CallDescription:
     """Returns the method, first key and original caller of another node's request, for the slow call log."""
+    if isinstance(request, FlatPeerRequest):
+        if request.is_copy:
+            return f"{PEER_EXCHANGE[1:]} replicate", "", ""
+        try:
+            caller = peer_pb2.PeerHeader.FromString(request.header).caller
+        except DecodeError:
+            caller = ""
+        return f"{PEER_EXCHANGE[1:]} owned", request.key, caller
     kind = request.WhichOneof("request")
     if kind is None:
         return PEER_EXCHANGE[1:], "", ""

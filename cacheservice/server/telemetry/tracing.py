@@ -26,7 +26,7 @@ from cacheservice.rpc.traces import HEADER, TRACES, caller_context
 from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, in_daemon_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
 from cacheservice.telemetry.otel import SCOPE, traceparent
-from cacheservice.wire.flat import FlatRequest
+from cacheservice.wire.flat import FlatPeerRequest, FlatRequest
 
 _log = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ class Tracing:
         """
 
         def traced(request: Any, *more: Any) -> MaybePending:
-            if isinstance(request, FlatRequest) or not request.traceparents:
+            if isinstance(request, (FlatRequest, FlatPeerRequest)) or not request.traceparents:
                 return begin(request, *more)
             name = f"{method} {request.WhichOneof(kind)}"
             callers = map(caller_context, request.traceparents[:MAX_TRACES])

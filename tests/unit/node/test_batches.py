@@ -186,7 +186,27 @@ async def test_the_next_owner_does_what_the_first_one_does_not_respond(cluster: 
     assert "n2" in cluster.reported
 
 
+@pytest.mark.parametrize("fault", ["cut_off", "mute"])
+@pytest.mark.parametrize("writes", [False, True])
+async def test_a_lone_key_needs_a_task_only_after_a_failure(
+    cluster: Cluster, fault: str, writes: bool
+) -> None:
+    coordinator, key = cluster.nodes["n1"].coordinator, key_owned_by("n2", "n3")
+    writing = coordinator.set_many([(key, b"1", 0, 0)], TIMEOUT_MS)
+    reading = coordinator.get_value(key, TIMEOUT_MS, False, 0, False)
+    assert not coordinator.tasks
+    assert (await resolve(writing)).replicas == [2]
+    assert await resolve(reading) == Reads([GetOutcome.HIT], [b"1"])
+    getattr(cluster, fault).add("n2")
+    if writes:
+        assert not (await resolve(coordinator.set_many([(key, b"2", 0, 0)], TIMEOUT_MS, [7]))).errors
+    reading = coordinator.get_value(key, TIMEOUT_MS, False, 0, False)
+    assert await resolve(reading) == Reads([GetOutcome.HIT], [b"2" if writes else b"1"])
+    assert "n2" in cluster.reported
+
+
 async def test_a_node_refuses_columns_of_another_primary(cluster: Cluster) -> None:
     key, replica = key_owned_by("n2", "n3"), cluster.nodes["n3"].primary
     assert replica.set_many(rows_of([key], [b"v"], [], []), TIMEOUT_MS) is None
     assert replica.get_many([key]) is None
+    assert replica.get_value(key) is None

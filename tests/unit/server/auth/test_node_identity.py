@@ -19,6 +19,7 @@ from cacheservice.server.auth.rules import Rules
 from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import peer_pb2
+from cacheservice.wire.flat import PEER_GET, FlatPeerRequest
 from cacheservice.wire.status import PEER_EXCHANGE
 from tests.certificates import NAME, Authority, settings_of
 from tests.unit.server.auth.test_access import RULES, Start, authority, identity, rules, start, write
@@ -122,6 +123,12 @@ async def test_a_node_cannot_ask_as_another(
             call.stream.send(request.SerializeToString())
             answer = peer_pb2.PeerServiceExchangeResponse.FromString(await answers.get())
             assert ("certificate for node n3" in answer.error.message) == (sender != "n3")
+    for sender in ("n3", "n2", "n2", ""):
+        flat = FlatPeerRequest(PEER_GET, "k")
+        flat.header = PeerHeaders("cacheservice", sender).serialized("n1", "")
+        call.stream.send(flat.serialize())
+        answer = peer_pb2.PeerServiceExchangeResponse.FromString(await answers.get())
+        assert ("certificate for node n3" in answer.error.message) == (sender != "n3")
     old = peer_pb2.PeerServiceExchangeRequest(held=peer_pb2.HeldRequest())
     call.stream.send(old.SerializeToString())
     assert "protocol" in peer_pb2.PeerServiceExchangeResponse.FromString(await answers.get()).error.message

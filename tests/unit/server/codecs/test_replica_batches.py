@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.operations import Change, GroupMark
+from cacheservice.node.operations import Change, GroupMark, LeaseState
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_AGE_MS, MAX_VERSION, Bounds
 from cacheservice.store import Entry
@@ -74,6 +74,44 @@ def test_what_is_sent_arrives_in_its_order(some: list[Change], later_ms: int) ->
     assert replication.size_of(message) == len(some)
     arrived = replication.from_proto(message, NOW + later_ms, BOUNDS)
     assert arrived == [expected(change, later_ms) for change in some]
+
+
+@given(changes(), st.binary(max_size=9), st.integers(0, 1_000), st.sampled_from([BOUNDS, Bounds(3, 2)]))
+def test_a_flat_copy_arrives_as_in_a_batch(
+    change: Change, completions: bytes, later_ms: int, bounds: Bounds
+) -> None:
+    change.completions = completions
+    request = replication.to_flat(change, NOW)
+    assert request is not None
+    alone = replication.from_flat(request, NOW + later_ms, bounds)
+    assert [alone] == replication.from_proto(sent([change]), NOW + later_ms, bounds)
+    assert alone is None or alone.completions == completions
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("key", ""),
+        ("version", 0),
+        ("version", MAX_VERSION + 1),
+        ("ttl_ms", MAX_AGE_MS + 1),
+        ("age_ms", MAX_AGE_MS + 1),
+    ],
+)
+def test_a_flat_copy_beyond_a_limit_is_rejected(field: str, value: object) -> None:
+    request = replication.to_flat(plain(1), NOW)
+    assert request is not None
+    setattr(request, field, value)
+    assert replication.from_flat(request, NOW, BOUNDS) is None
+
+
+def test_a_change_with_parts_that_a_flat_copy_lacks_has_none() -> None:
+    for part in (
+        Change("k", 1, None, replaces=True),
+        Change("k", 1, None, lease=LeaseState(1)),
+        Change("k", 1, None, group=GroupMark(1, 1)),
+    ):
+        assert replication.to_flat(part, NOW) is None
 
 
 def plain(number: int, value: bytes = b"v") -> Change:

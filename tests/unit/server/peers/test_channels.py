@@ -17,8 +17,9 @@ from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers import requests
 from cacheservice.server.peers.channels import PeerChannels
-from cacheservice.server.peers.requests import PeerRequest
-from cacheservice.server.peers.transport import LARGE_BYTES, GrpcTransport
+from cacheservice.server.peers.dispatcher import LARGE_BYTES
+from cacheservice.server.peers.requests import CustomRequest
+from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.store import Entry
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
@@ -40,10 +41,11 @@ class Peer(PeerServiceServicer):
         try:
             async for request in requests:
                 self.was_asked.set()
-                versions = request.replicate.copies.versions
+                versions = request.replicate.copies.versions or [request.flat.version]
                 if versions != [SMALL]:
                     await self.may_answer.wait()
-                response = peer_pb2.PeerServiceExchangeResponse(request_id=request.request_id)
+                request_id = request.request_id or request.flat.request_id
+                response = peer_pb2.PeerServiceExchangeResponse(request_id=request_id)
                 response.replicate.versions.extend(versions)
                 await context.write(response)
         finally:
@@ -96,10 +98,10 @@ async def test_what_a_peer_that_leaves_is_at_work_on_is_waited_for(
     """To be cut off would have it done again elsewhere."""
     channels = PeerChannels(1024)
     stack.push_async_callback(channels.close)
-    question = PeerRequest(
+    asking = CustomRequest(
         "", ["row"], 0, 60_000, lambda _: peer_pb2.PeerServiceExchangeRequest(), lambda _: ["done"]
     )
-    asking = channels.streams[address, "n2", "forwards"].submit(question)
+    channels.streams[address, "n2", "forwards"].requests.submit(asking)
     async with asyncio.timeout(20):
         await peer.was_asked.wait()
         channels.retain(())
@@ -136,8 +138,7 @@ class Silent(PeerServiceServicer):
     async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
         await context.send_initial_metadata([(CLOCK_HEADER, str(clock_ms()))])
         async for request in requests:
-            for key in request.replicate.copies.keys:
-                self.keys.put_nowait(key)
+            self.keys.put_nowait(request.flat.key)
 
 
 async def test_copies_do_not_wait_for_those_that_have_to_be_on_a_disk(

@@ -122,11 +122,11 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[peer_pb2.PeerServiceExchan
     opened = RequestBatcher.opened
 
     def noting(batcher: RequestBatcher, call: Any) -> None:
-        def send(message: bytes) -> None:
+        def send(message: bytes, is_alone: bool) -> None:
             request = peer_pb2.PeerServiceExchangeRequest.FromString(message)
             if request.WhichOneof("request") in ("replicate", "hand_over"):
                 seen.append(request)
-            call.stream.send(message)
+            call.stream.send(message, is_alone)
 
         stream = type("Stream", (), {"is_blocked": False, "send": staticmethod(send)})
         opened(

@@ -21,10 +21,12 @@ from cacheservice.node.region_messages import Action, Request
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.server.peers.dispatcher import STREAMS
 from cacheservice.server.peers.requests import PeerHeaders
-from cacheservice.server.peers.transport import STREAMS, GrpcTransport
+from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
+from cacheservice.wire.flat import PEER_GET, FlatPeerRequest
 from cacheservice.wire.status import from_status
 from tests.grpcio import from_rpc_error
 from tests.unit.server.serving import address_of, channel_to, started
@@ -98,6 +100,29 @@ async def test_a_node_from_before_the_header_is_told_why(peer: Any, handled: lis
     assert handled == []
 
 
+async def test_the_header_of_each_flat_request_is_checked(
+    server: NodeServer, peer: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    differing: list[str] = []
+    monkeypatch.setattr(server._gossip, "peer_differs", differing.append)
+    call, epoch = peer.Exchange(), server._node.ring_epoch()
+
+    async def ask(**fields: Any) -> Any:
+        request = FlatPeerRequest(PEER_GET, "k")
+        request.header = header_with(**{"ring_epoch": epoch, **fields}).SerializeToString()
+        await call.write(Envelope.FromString(request.serialize()))
+        return await call.read()
+
+    for fields, error in WRONG_FIELDS:
+        assert (await ask()).flat.outcome == cache_pb2.GET_OUTCOME_MISS
+        for _ in range(2):
+            assert type(from_status((await ask(**fields)).error)) is error
+    for _ in range(2):
+        await ask(ring_epoch=epoch ^ 1)
+    assert differing == ["n2", "n2"]
+    call.cancel()
+
+
 async def test_a_later_protocol_that_works_with_this_one_is_handled(
     peer: Any, handled: list[Envelope]
 ) -> None:
@@ -132,7 +157,7 @@ async def test_the_transport_sends_every_call_with_the_present_header(
         "owned": lambda: transport.read("n1", ["k"], values_only=False, **patient),
         "scan": lambda: transport.scan("n1", cache_pb2.ScanRequest(), **patient),
         "export": lambda: transport.export("n1", cache_pb2.ExportRequest(), **patient),
-        "replicate": lambda: transport.replicate("n1", [Change("k", 1, None)], term=1, **patient),
+        "replicate": lambda: transport.replicate("n1", [Change("k", 1, None)] * 2, term=1, **patient),
         "reading": lambda: transport.next_version("n1", **patient),
         "invalidate": lambda: transport.invalidate("n1", [], **patient),
         "held": lambda: transport.held("n1", [], term=1, are_used=False, **patient),

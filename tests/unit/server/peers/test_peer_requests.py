@@ -17,7 +17,7 @@ from cacheservice.rpc.traces import TRACES
 from cacheservice.server.peers import channels as peer_stream
 from cacheservice.server.peers import requests as requests
 from cacheservice.server.peers.channels import PeerStream, PeerStreams
-from cacheservice.server.peers.requests import PeerRequest, StreamEnded
+from cacheservice.server.peers.requests import CustomRequest, PeerRequest, RequestBatcher, StreamEnded
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.status import to_status
 from tests.loop_time import let_pass
@@ -37,7 +37,7 @@ class Call:
         self.respond = on_message
         self.end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def send(self, message: bytes) -> None:
+    def send(self, message: bytes, is_alone: bool = False) -> None:
         self.sent.put_nowait(peer_pb2.PeerServiceExchangeRequest.FromString(message))
 
     async def finished(self) -> None:
@@ -86,11 +86,16 @@ def copies(*versions: int, kind: str = "replicate", size: int = 0, timeout_ms: i
         return list(answer.replicate.versions)
 
     rows = [peer_pb2.ReplicaEntry(key="k", version=version) for version in versions]
-    return PeerRequest(kind, rows, size, timeout_ms, to_request, rows_of)
+    return CustomRequest(kind, rows, size, timeout_ms, to_request, rows_of)
+
+
+def submit(batcher: RequestBatcher, request: PeerRequest) -> asyncio.Future[list[Any]]:
+    batcher.submit(request)
+    return request.future
 
 
 async def asking(stream: PeerStream, *requests: PeerRequest) -> list[asyncio.Future[list[Any]]]:
-    tasks = [stream.submit(request) for request in requests]
+    tasks = [submit(stream.requests, request) for request in requests]
     await asyncio.sleep(0)
     return tasks
 
@@ -108,6 +113,25 @@ async def test_what_waits_together_leaves_as_one_and_comes_back_apart() -> None:
         (await calls.last()).answer(request)
     assert await asyncio.gather(*tasks) == [[1, 2], [3], [4], [5]]
     await stream.close()
+
+
+async def test_a_request_leaves_at_once_only_while_requests_come_one_at_a_time() -> None:
+    batcher = RequestBatcher(lambda: None)
+    call = Call(batcher.receive)
+    batcher.opened(call)
+
+    async def burst(size: int) -> int:
+        """Returns the number of messages that have left before the event loop has had a turn."""
+        futures = [submit(batcher, copies(1)) for _ in range(size)]
+        at_once = call.sent.qsize()
+        while not all(future.done() for future in futures):
+            call.answer(await call.sent.get())
+        return at_once
+
+    assert [await burst(size) for size in (1, 1, 3, 3, 1, 1)] == [0, 1, 1, 0, 0, 1]
+    call.is_blocked = True
+    submit(batcher, copies(1))
+    assert call.sent.empty()
 
 
 async def test_a_stream_is_not_part_of_the_trace_that_opens_it() -> None:
@@ -235,7 +259,7 @@ async def test_a_peer_that_cannot_be_reached_is_not_tried_again_at_once(
     stream = PeerStream(refuse)
     for _ in range(3):
         with pytest.raises(StreamEnded, match="nobody there") as ended:
-            await stream.submit(copies(1))
+            await submit(stream.requests, copies(1))
         assert not ended.value.was_sent
     assert attempts == 1
     await stream.close()
@@ -245,7 +269,7 @@ async def test_who_gives_up_is_not_sent_and_not_answered() -> None:
     calls = Calls()
     stream = PeerStream(calls)
     with pytest.raises(TimeoutError):
-        await stream.submit(copies(1, timeout_ms=1))
+        await submit(stream.requests, copies(1, timeout_ms=1))
     first = await (await calls.last()).sent.get()
     cancelled, kept = await asking(stream, copies(2), copies(3))
     cancelled.cancel()
@@ -284,11 +308,11 @@ async def test_a_stream_that_is_to_finish_waits_only_so_long() -> None:
 async def test_each_request_times_out_by_its_own_deadline(is_blocked: bool) -> None:
     call = Call(lambda _: None)
     call.is_blocked = is_blocked
-    batcher = requests.RequestBatcher(lambda: None)
+    batcher = RequestBatcher(lambda: None)
     batcher.opened(call)
-    patient = batcher.submit(copies(1, timeout_ms=600_000))
+    patient = submit(batcher, copies(1, timeout_ms=600_000))
     for _ in range(2):
-        later, first, cancelled = [batcher.submit(copies(2, timeout_ms=ms)) for ms in (30, 2, 1)]
+        later, first, cancelled = [submit(batcher, copies(2, timeout_ms=ms)) for ms in (30, 2, 1)]
         cancelled.cancel()
         await asyncio.wait([first, later], timeout=20)
         assert [type(each.exception()) for each in (first, later)] == [TimeoutError] * 2

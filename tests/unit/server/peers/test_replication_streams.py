@@ -14,12 +14,14 @@ from cacheservice.node.operations import Change
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.replication import ReplicaDecompressor
-from cacheservice.server.peers.requests import PeerHeaders, ReplicateRequests, RequestBatcher
+from cacheservice.server.peers.dispatcher import ReplicateRequest, Route
+from cacheservice.server.peers.requests import PeerHeaders, RequestBatcher
 from cacheservice.store import Dictionary
 from cacheservice.v1 import peer_pb2
+from cacheservice.wire.flat import MAX_FLAT_BYTES
 from cacheservice.wire.status import to_status
 from tests.unit.server.peers.test_compressed_replication import CHANGES, MiB, held_change
-from tests.unit.server.peers.test_peer_requests import Call
+from tests.unit.server.peers.test_peer_requests import Call, submit
 
 
 class Link:
@@ -43,9 +45,12 @@ class Link:
         self.open()
 
     def send(self, changes: list[Change]) -> None:
-        request = ReplicateRequests(PeerHeaders("cluster", "n1"), self.clock).of("n2", changes, 1, 600_000)
+        request = ReplicateRequest(
+            Route(PeerHeaders("cluster", "n1"), "n2", 1, ""), changes, 600_000, self.clock
+        )
+        request.size = MAX_FLAT_BYTES  # A flat message has no dictionaries.
         request.kind = ""  # So that it does not wait for those before it, as if they were slow.
-        self.in_flight.append((changes, self.batcher.submit(request)))
+        self.in_flight.append((changes, submit(self.batcher, request)))
         self.batcher._send()
 
     def answer(self, refusal: CacheServiceError | None = None) -> list[Change] | None:

@@ -152,8 +152,8 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     def of_kind(kind: str) -> None:
         begin: Any = PeerExchange.begin
 
-        def late(self: PeerExchange, request: peer_pb2.PeerServiceExchangeRequest, *more: Any) -> Any:
-            if request.WhichOneof("request") != kind:
+        def late(self: PeerExchange, request: Any, *more: Any) -> Any:
+            if not describe_peer_request(request)[0].endswith(f" {kind}"):
                 return begin(self, request, *more)
             return PendingResponse(
                 asyncio.create_task(asyncio.sleep(LATE)), partial(begin, self, request, *more)

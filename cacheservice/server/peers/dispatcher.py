@@ -1,0 +1,315 @@
+"""Chooses the stream of each request to a peer, and builds the requests that forward or replicate keys.
+
+These are most of the traffic between nodes. They need no coroutine, so this module is compiled.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.cluster.replies import PendingReply
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import (
+    Change,
+    Operation,
+    ReadCollection,
+    Result,
+    Set,
+    Transaction,
+    WriteCollection,
+)
+from cacheservice.node.shard.columns import Reads, Row, Writes
+from cacheservice.node.shard.stats.traffic import CALLER
+from cacheservice.server.codecs import columns, replication
+from cacheservice.server.codecs.peer import fill_operation, fill_request_ids, result_from_proto
+from cacheservice.server.peers.channels import PeerStreams
+from cacheservice.server.peers.requests import (
+    PeerHeaders,
+    PeerRequest,
+    RequestBatcher,
+    StreamEnded,
+    unreachable,
+)
+from cacheservice.v1 import cache_pb2, peer_pb2
+from cacheservice.wire.flat import PEER_GET, PEER_SET, FlatPeerRequest, FlatResponse
+
+_log = logging.getLogger(__name__)
+
+FORWARDS: Final = "forwards"
+REPLICATION: Final = "copies"
+STREAMS: Final = {
+    "forward": FORWARDS,
+    "owned": FORWARDS,
+    "scan": FORWARDS,
+    "export": FORWARDS,
+    "replicate": REPLICATION,
+    "reading": REPLICATION,
+    "invalidate": REPLICATION,
+    "held": "handoff",
+    "hand_over": "handoff",
+    "hints": "handoff",
+    "offer": "handoff",
+    "agree": "agreement",
+    "regions": "regions",
+    "topics": "topics",
+}
+"""The traffic class of each call, by its field in the envelope. Each class has a stream of its own per peer.
+
+Handoff has low priority and must not delay anything else. Forwarded operations wait for replication, so
+replication must not queue behind them: two nodes that forward to each other could deadlock.
+"""
+LARGE_BYTES: Final = 256 * 1024
+"""Minimum size of requests that have streams of their own, so that smaller ones do not wait for them."""
+
+
+class Route:
+    """The receiver of a request, and what its envelope says about the request's origin."""
+
+    def __init__(self, headers: PeerHeaders, node_id: str, term: int, caller: str) -> None:
+        self._headers = headers
+        self.node_id = node_id
+        self.term = term
+        self.caller = caller
+
+    def envelope(self) -> peer_pb2.PeerServiceExchangeRequest:
+        return self._headers.envelope(self.node_id, self.term, self.caller)
+
+    def address(self, flat: FlatPeerRequest) -> FlatPeerRequest:
+        flat.header, flat.term = self._headers.serialized(self.node_id, self.caller), self.term
+        return flat
+
+
+class ReplicateRequest(PeerRequest):
+    """See `Transport.replicate`."""
+
+    def __init__(self, route: Route, changes: Sequence[Change], timeout_ms: int, clock: Clock) -> None:
+        super().__init__(f"replicate {route.term}", list(changes), _bytes_in(changes), timeout_ms, True)
+        self._route = route
+        self._clock = clock
+
+    def to_request(self, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
+        request = self._route.envelope()
+        replication.fill(request.replicate.copies, rows, self._clock.now_ms())
+        return request
+
+    def rows_of(self, response: peer_pb2.PeerServiceExchangeResponse) -> list[Any]:
+        return columns.listed(response.replicate.versions)
+
+    def to_flat(self) -> FlatPeerRequest | None:
+        flat = replication.to_flat(self.rows[0], self._clock.now_ms())
+        return None if flat is None else self._route.address(flat)
+
+    def flat_result_of(self, response: FlatResponse) -> Any:
+        return [response.version]
+
+    def failed(self, error: Exception) -> None:
+        node_id = self._route.node_id
+        converted = unreachable(node_id, error, was_sent=self.was_sent)
+        if not isinstance(converted, PeerUnreachable):
+            _log.warning("%s rejected replicated writes: %s", node_id, error)
+            converted = PeerUnreachable(node_id, str(error), maybe_executed=True)
+        self.future.set_exception(converted)
+
+
+class _ClientRequest(PeerRequest):
+    """A request on behalf of a client, for which the peer's error is a result."""
+
+    def __init__(self, route: Route, kind: str, rows: list[Any], size: int, timeout_ms: int) -> None:
+        super().__init__(kind, rows, size, timeout_ms, False)
+        self._route = route
+
+    def refused(self, error: CacheServiceError) -> Any:  # noqa: ARG002
+        """Returns the result if the peer has refused the whole message."""
+        return None
+
+    def failed(self, error: Exception) -> None:
+        converted = unreachable(self._route.node_id, error, was_sent=self.was_sent)
+        if isinstance(converted, CacheServiceError):
+            self.future.set_result(self.refused(converted))
+        else:
+            self.future.set_exception(converted)
+
+
+class ForwardRequest(_ClientRequest):
+    """See `Transport.forward`."""
+
+    def __init__(
+        self, route: Route, operations: Sequence[Operation], hops_left: int, timeout_ms: int, alone: bool
+    ) -> None:
+        size = 0
+        for row in operations:
+            if isinstance(row, Set):
+                size += len(row.value)
+            elif isinstance(row, (ReadCollection, WriteCollection)):
+                size += row.request.ByteSize()
+            elif isinstance(row, Transaction):
+                size += row.request.size()
+        kind = "" if alone else f"forward {hops_left} {route.term} {route.caller}"
+        super().__init__(route, kind, list(operations), size, timeout_ms)
+        self._hops_left = hops_left
+
+    def to_request(self, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
+        request = self._route.envelope()
+        forward = request.forward
+        forward.hops_left = self._hops_left
+        add = forward.operations.add
+        for row in rows:
+            fill_operation(add(), row)
+        fill_request_ids(forward, rows)
+        return request
+
+    def rows_of(self, response: peer_pb2.PeerServiceExchangeResponse) -> list[Any]:
+        return [result_from_proto(result) for result in columns.listed(response.forward.results)]
+
+    def refused(self, error: CacheServiceError) -> Any:
+        return [error] * len(self.rows)
+
+
+class ReadRequest(_ClientRequest):
+    """See `Transport.read`."""
+
+    def __init__(self, route: Route, keys: Sequence[str], values_only: bool, timeout_ms: int) -> None:
+        kind = ("read values " if values_only else "read entries ") + route.caller
+        super().__init__(route, kind, list(keys), 0, timeout_ms)
+        self._values_only = values_only
+
+    def to_request(self, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
+        request = self._route.envelope()
+        request.owned.batch.get.CopyFrom(cache_pb2.GetColumns(keys=rows, values_only=self._values_only))
+        return request
+
+    def rows_of(self, response: peer_pb2.PeerServiceExchangeResponse) -> list[Any]:
+        return columns.read_rows(response)
+
+    def result_of(self, rows: list[Any]) -> Any:
+        return columns.reads_of(rows, values_only=self._values_only) if rows else None
+
+    def to_flat(self) -> FlatPeerRequest | None:
+        return self._route.address(FlatPeerRequest(PEER_GET, self.rows[0])) if self._values_only else None
+
+    def flat_result_of(self, response: FlatResponse) -> Any:
+        return Reads([response.outcome], [response.value])
+
+
+class WriteRequest(_ClientRequest):
+    """See `Transport.write`."""
+
+    def __init__(self, route: Route, rows: Sequence[Row], timeout_ms: int) -> None:
+        size = sum([len(row[1]) for row in rows])
+        super().__init__(route, f"write {route.term}", list(rows), size, timeout_ms)
+
+    def to_request(self, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
+        keys, values, ttl_ms, stale_ms = zip(*rows, strict=True)
+        request = self._route.envelope()
+        sent = cache_pb2.SetColumns(keys=keys, values=values, ttl_ms=ttl_ms, stale_ms=stale_ms)
+        request.owned.batch.set.CopyFrom(sent)
+        return request
+
+    def rows_of(self, response: peer_pb2.PeerServiceExchangeResponse) -> list[Any]:
+        return columns.written_rows(response)
+
+    def result_of(self, rows: list[Any]) -> Any:
+        return columns.writes_of(rows) if rows else None
+
+    def to_flat(self) -> FlatPeerRequest | None:
+        row: Row = self.rows[0]
+        flat = FlatPeerRequest(PEER_SET, row[0], row[1], row[2])
+        flat.stale_ms = row[3]
+        return self._route.address(flat)
+
+    def flat_result_of(self, response: FlatResponse) -> Any:
+        return Writes([response.version], [response.first])
+
+
+class Dispatcher:
+    """Sends requests to nodes at their `addresses`. `Transport` describes the methods that it also has."""
+
+    def __init__(
+        self,
+        headers: PeerHeaders,
+        streams: PeerStreams,
+        clock: Clock,
+        awaits_disk: Callable[[str], bool] | None,
+    ) -> None:
+        self.addresses: dict[str, str] = {}
+        self._headers = headers
+        self._streams = streams
+        self._clock = clock
+        self._awaits_disk = awaits_disk
+
+    def forward(
+        self,
+        node_id: str,
+        operations: Sequence[Operation],
+        *,
+        hops_left: int,
+        timeout_ms: int,
+        alone: bool = False,
+        term: int = 0,
+    ) -> PendingReply[list[Result]]:
+        route = Route(self._headers, node_id, term, CALLER.get())
+        request = ForwardRequest(route, operations, hops_left, timeout_ms, alone)
+        if self._awaits_disk is not None:
+            self._separate_durable(request, [operation.key for operation in operations])
+        return self.send(node_id, "forward", request)
+
+    def read(
+        self, node_id: str, keys: Sequence[str], *, values_only: bool, timeout_ms: int
+    ) -> PendingReply[Reads | None]:
+        route = Route(self._headers, node_id, 0, CALLER.get())
+        return self.send(node_id, "owned", ReadRequest(route, keys, values_only, timeout_ms))
+
+    def write(
+        self, node_id: str, rows: Sequence[Row], *, timeout_ms: int, term: int = 0
+    ) -> PendingReply[Writes | None]:
+        request = WriteRequest(Route(self._headers, node_id, term, ""), rows, timeout_ms)
+        if self._awaits_disk is not None:
+            self._separate_durable(request, [row[0] for row in rows])
+        return self.send(node_id, "owned", request)
+
+    def replicate(
+        self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
+    ) -> PendingReply[list[int]]:
+        request = ReplicateRequest(Route(self._headers, node_id, term, ""), changes, timeout_ms, self._clock)
+        if self._awaits_disk is not None:
+            self._separate_durable(request, [change.key for change in changes])
+        return self.send(node_id, "replicate", request)
+
+    def lane(self, node_id: str, changes: Sequence[Change]) -> object:
+        batcher, awaits_disk = self._batcher(node_id, "replicate", _bytes_in(changes)), self._awaits_disk
+        if batcher is None:
+            return None
+        return batcher.call_id, awaits_disk is not None and any(awaits_disk(each.key) for each in changes)
+
+    def send(self, node_id: str, call: str, request: PeerRequest) -> PendingReply[Any]:
+        """Submits the request to the stream for `call`, a key of STREAMS, and returns its reply."""
+        batcher = self._batcher(node_id, call, request.size)
+        if batcher is None:
+            request.fail(StreamEnded("has no known address", was_sent=False))
+        else:
+            batcher.submit(request)
+        return request
+
+    def _batcher(self, node_id: str, call: str, size: int) -> RequestBatcher | None:
+        address = self.addresses.get(node_id)
+        if address is None:
+            return None
+        purpose = STREAMS[call] if size < LARGE_BYTES else f"large {STREAMS[call]}"
+        batcher: RequestBatcher = self._streams[address, node_id, purpose].requests
+        return batcher
+
+    def _separate_durable(self, request: PeerRequest, keys: Sequence[str]) -> None:
+        """Batches requests that wait for a disk sync separately, so that they do not delay other requests."""
+        if request.kind and self._awaits_disk is not None and any(map(self._awaits_disk, keys)):
+            request.kind += " to disk"
+
+
+def _bytes_in(changes: Sequence[Change]) -> int:
+    size = 0
+    for change in changes:
+        size += change.size + len(change.completions)
+    return size
