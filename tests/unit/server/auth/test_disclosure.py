@@ -193,7 +193,7 @@ class Callers:
         rpc: Any = self._channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")
         call = rpc(request, metadata=(("authorization", f"Bearer {caller}"),), timeout=60)
         try:
-            response = GetMessageClass(method.output_type).FromString(await call.read())
+            response: Any = GetMessageClass(method.output_type).FromString(await call.read())
         except grpc.aio.AioRpcError as error:
             details = error.trailing_metadata()["grpc-status-details-bin"]
             found = from_status(status_pb2.Status.FromString(details))
