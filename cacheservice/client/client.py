@@ -176,7 +176,6 @@ class Client(Commands[Value]):
         self._has_telemetry = telemetry
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsaved: UnsavedValues[WriteBehind] = UnsavedValues()
-        self._cancellable = CancellableCalls()
         self._reset()
 
     def _reset(self) -> None:
@@ -192,6 +191,7 @@ class Client(Commands[Value]):
         self._near = NearReads(near_cache, nodes, self._watch.on_ring_mismatch) if near_cache else None
         self._cached_prefixes = cached_prefixes(near_cache)
         self._opened = None
+        self._cancellable = CancellableCalls()
         self._is_closed = False
         self._telemetry = telemetry = ClientTelemetry(nodes.targets[0])
         values = ValueBackend(self._read_leased, self._read_many_leased, self._call_primary, self._execute)
