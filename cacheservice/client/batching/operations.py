@@ -56,6 +56,7 @@ _MISS: Final[int] = pb.GET_OUTCOME_MISS
 _ABSENT: Final[int] = pb.GET_OUTCOME_ABSENT
 _STORED: Final[int] = pb.SET_OUTCOME_STORED
 _TOUCHED: Final[int] = pb.TOUCH_OUTCOME_TOUCHED
+_LOOKUP: Final = flat.RPC_BY_REQUEST[pb.GetRequest]
 
 
 class Get(Operation):
@@ -255,11 +256,17 @@ class RpcOperation(Operation):
         self, batch_type: type[OperationBatch], key: str, request: Any, size: int = 0, nearest: bool = False
     ) -> None:
         rpc = flat.RPC_BY_REQUEST[type(request)]
-        serialized: bytes = request.SerializeToString() if size < MAX_FLAT_BYTES else b""
+        # Serialising tells the size, but is otherwise wasted on a request that joins a batch.
+        is_measured = size < MAX_FLAT_BYTES and rpc is not _LOOKUP
+        serialized: bytes = request.SerializeToString() if is_measured else b""
         super().__init__(rpc.field, batch_type, rpc.kind, key, serialized)
         self.first, self.size, self.nearest = rpc.number, max(size, self.size), nearest
         self.request = request
         self.rpc = rpc
+
+    def serialize(self) -> bytes:
+        self.value = self.value or self.request.SerializeToString()
+        return super().serialize()
 
     def result_of(self, response: Any) -> Any:
         return response
