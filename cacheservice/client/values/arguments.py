@@ -132,8 +132,9 @@ def _rounding_error(number: Any, nearest: float) -> int:
     A fraction such as Decimal("19.99") counts as held if the float prints as the same number.
     """
     if hasattr(number, "__index__"):
-        whole = operator.index(number)  # NumPy would compare its integers as floats.
-        return (nearest > whole) - (nearest < whole)
+        # NumPy and compiled code would compare an integer with a float as two floats.
+        error = int(nearest) - operator.index(number)
+        return int(error > 0) - int(error < 0)
     if not isinstance(number, Decimal | Fraction) or (
         not nearest.is_integer() and math.isfinite(nearest) and Fraction(repr(nearest)) == number
     ):
