@@ -16,13 +16,14 @@ ROOT = Path(__file__).resolve().parents[1]
 FILE = ROOT / "cacheservice/client/sync/generated.py"
 
 COLLECTIONS = {
-    "collection": ("CollectionCalls", "Collection"),
-    "sorted_set": ("SortedSet",),
-    "hash": ("Hash",),
-    "list": ("ValueList",),
-    "set": ("UnsortedSet",),
+    "host": ("CollectionHost",),
+    "collections.collection": ("Collection",),
+    "collections.sorted_set": ("SortedSet",),
+    "collections.hash": ("Hash",),
+    "collections.list": ("ValueList",),
+    "collections.set": ("UnsortedSet",),
 }
-"""The classes in each module of cacheservice.client.collections that get a blocking twin."""
+"""The classes in each module of cacheservice.client that get a blocking twin."""
 TWINS = {name: f"Sync{name}" for names in COLLECTIONS.values() for name in names}
 NOT_FORWARDED = ("get", "scan_page", "export_page")
 """The command that SyncClient defines itself, and those that only the iterators call."""
@@ -94,7 +95,7 @@ def source() -> str:
     imports, [commands] = _read("cacheservice.client.commands", ("Commands",))
     classes = [_with_forwarders(commands)]
     for module, names in COLLECTIONS.items():
-        more, originals = _read(f"cacheservice.client.collections.{module}", names)
+        more, originals = _read(f"cacheservice.client.{module}", names)
         imports |= more
         classes += originals
     classes = [WithoutAwait().visit(each) for each in classes]

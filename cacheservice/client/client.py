@@ -10,11 +10,11 @@ from dataclasses import replace
 from functools import partial
 from itertools import starmap
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, TypeVar, Unpack, cast
 from weakref import WeakSet
 
 from cacheservice.client.aio.driver import AsyncioDriver, CancellableCalls
-from cacheservice.client.batching.abandoned import AbandonedCall
+from cacheservice.client.batching.abandoned import AbandonedCall, AbandonedWrites
 from cacheservice.client.batching.batch import (
     LeasedCopyBatch,
     LeasedRead,
@@ -32,7 +32,7 @@ from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
-from cacheservice.client.collections.collection import Member, Pop, name_of
+from cacheservice.client.collections.collection import Member, name_of
 from cacheservice.client.collections.hash import Hash
 from cacheservice.client.collections.list import Pops, ValueList
 from cacheservice.client.collections.loading import CollectionBackend
@@ -40,6 +40,7 @@ from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, OUTCOMES, Commands, ReadPreference, parts
 from cacheservice.client.export import ALL_KEYS, Export, Partition, export_request
+from cacheservice.client.host import Host, Pop
 from cacheservice.client.invalidations import WAITED_FOR_REPEAT, FailedInvalidations
 from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
@@ -88,20 +89,25 @@ if TYPE_CHECKING:
 Routing = Literal["direct", "proxy"]
 
 MAX_TIMEOUT_SECONDS = 3_600.0
-_OPTIONS = (
-    "_options",
-    "_is_direct",
-    "_timeout",
-    "_nearest",
-    "_hedges",
-    "_values",
-    "_has_telemetry",
-)
-
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+
+class Options(NamedTuple):
+    """The checked options of a client, except for those of its `Values`."""
+
+    targets: Sequence[str]
+    is_direct: bool
+    timeout: float
+    zone: str
+    nearest: bool
+    expand_values: bool
+    near_cache: NearCache | None
+    hedges: bool
+    has_telemetry: bool
+    tls: Tls | None
 
 
 class Client(Commands[Value]):
@@ -166,24 +172,40 @@ class Client(Commands[Value]):
             )
         check_option("near_cache", near_cache, NearCache)
         check_option("tls", tls, Tls)
-        targets = split_list(targets) if isinstance(targets, str) else targets
-        self._options = targets, zone, near_cache, tls, expand_values
-        self._is_direct = routing == "direct"
-        self._timeout = timeout
-        self._nearest = is_nearest(read_preference)
-        self._hedges = hedged_reads
-        self._values = Values(codec, compress_above)
-        self._has_telemetry = telemetry
+        options = Options(
+            targets=split_list(targets) if isinstance(targets, str) else targets,
+            is_direct=routing == "direct",
+            timeout=timeout,
+            zone=zone,
+            nearest=is_nearest(read_preference),
+            expand_values=expand_values,
+            near_cache=near_cache,
+            hedges=hedged_reads,
+            has_telemetry=telemetry,
+            tls=tls,
+        )
+        self.__setstate__((options, Values(codec, compress_above)))
+
+    def __getstate__(self) -> tuple[Options, Values[Value]]:
+        """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
+        return self._options, self._values
+
+    def __setstate__(self, state: tuple[Options, Values[Value]]) -> None:
+        self._options, self._values = state
+        self._timeout, self._nearest = self._options.timeout, self._options.nearest
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsaved: UnsavedValues[WriteBehind] = UnsavedValues()
         self._reset()
 
     def _reset(self) -> None:
         """Creates the state that is bound to one event loop: connections, the near cache and loads."""
-        targets, zone, near_cache, tls, expand_values = self._options
-        certificates = None if tls is None else Certificates(tls)
-        traceparent = traceparent_of_call if self._has_telemetry else str
-        self.nodes = Nodes(targets, self._timeout, certificates, traceparent, decompresses=expand_values)
+        options = self._options
+        zone, near_cache = options.zone, options.near_cache
+        certificates = None if options.tls is None else Certificates(options.tls)
+        traceparent = traceparent_of_call if options.has_telemetry else str
+        self.nodes = Nodes(
+            options.targets, self._timeout, certificates, traceparent, decompresses=options.expand_values
+        )
         self.hot = KnownHotKeys()
         """Keys that nodes have recently reported as hot; see docs/operations/hot-keys.md."""
         nodes = self.nodes
@@ -196,21 +218,19 @@ class Client(Commands[Value]):
         self._telemetry = telemetry = ClientTelemetry(nodes.targets[0])
         values = ValueBackend(self._read_leased, self._read_many_leased, self._call_primary, self._execute)
         self.loads = SingleFlight(values, telemetry)
-        self._read_through = ReadThrough(self.loads, self._values, self._remove_undecodable, self._unsaved)
+        host = ClientHost(self)
+        self._read_through = ReadThrough(self.loads, self._values, host, self._unsaved)
         collections = CollectionBackend(
             lambda key: self._router().read_leased(key), self._call_primary, self._change
         )
         self.collection_loads = SingleFlight(collections, telemetry)
-        self.collection_read_through = ReadThrough(
-            self.collection_loads, Values(None, None), self._remove_undecodable
-        )
+        self.collection_read_through = ReadThrough(self.collection_loads, Values(None, None), host)
         self._pops = Pops(self._push_back)
         self._failed_invalidations = FailedInvalidations()
         self._repeating: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._subscriptions: WeakSet[Subscription[Any]] = WeakSet()
-        """The open subscriptions. They have no task, but need the event loop to answer the nodes' PINGs."""
-        if self._has_telemetry:
+        if self._options.has_telemetry:
             sdk.observe(self, Client._start_telemetry)
 
     def _start_telemetry(self, instruments: Telemetry) -> None:
@@ -220,10 +240,6 @@ class Client(Commands[Value]):
             self._near.copies.on_hit = self._telemetry.count_near_hit
         if (router := self._opened) is not None:
             router.trace()
-
-    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
-        return _copy, (type(self), {name: getattr(self, name) for name in _OPTIONS})
 
     async def __aenter__(self) -> Self:
         return self
@@ -263,7 +279,7 @@ class Client(Commands[Value]):
     @property
     def placement(self) -> Placement | None:
         """The ring and its members; None while they are unknown, and with proxy routing. Thread-safe."""
-        return self._watch.placement if self._is_direct else None
+        return self._watch.placement if self._options.is_direct else None
 
     @property
     def undecodable_values(self) -> int:
@@ -306,8 +322,8 @@ class Client(Commands[Value]):
         """
         from cacheservice.client.sql import Table
 
-        targets, _, _, tls, _ = self._options
-        routing: Routing = "direct" if self._is_direct else "proxy"
+        targets, tls = self._options.targets, self._options.tls
+        routing: Routing = "direct" if self._options.is_direct else "proxy"
         new = partial(Client, targets, routing=routing, timeout=self._timeout, telemetry=False, tls=tls)
         connect = partial(with_members, new, self.nodes.members)
         if (codec := self._values.codec) is None:
@@ -361,7 +377,7 @@ class Client(Commands[Value]):
         Only a strict namespace excludes two holders under partitions and eviction; see
         docs/guides/locks-and-rate-limits.md.
         """
-        return Lock(self, name, ttl, wait, on_lost)
+        return Lock(ClientHost(self), name, ttl, wait, on_lost)
 
     # Read-through, write-through and write-behind
 
@@ -543,7 +559,7 @@ class Client(Commands[Value]):
             async def read(key: str, tags: tuple[str, ...], call: Callable[[], Awaitable[Any]]) -> Any:
                 tagged = replace(options, tags=tags) if tags else options
                 load = partial(call_async, call)
-                return await view()._loading().get_one(checked_key(key), load, tagged, seconds)
+                return await view()._loading().get_one(checked_key(key), load, tagged, seconds)  # noqa: SLF001
 
             wrapper: Cached[Arguments, Any, Awaitable[bool]]
             wrapper = cached(function, key, tags, ignore, read, lambda key: self.delete(key))
@@ -571,21 +587,7 @@ class Client(Commands[Value]):
         """
         with self._telemetry.parent_span("write_through"), self._cancellable:
             options = load_options(ttl, stale, stale_if_error, 0, tags)
-            await self._loading().write(checked_key(key), value, writer, options, self)
-
-    def _delete_ahead(self, key: str) -> asyncio.Task[None]:
-        """Deletes the key of a cancelled write-through in the background. Later writes wait for that."""
-
-        async def delete() -> None:
-            try:
-                await self._change(RpcOperation(UpkeepBatch, key, pb.DeleteRequest(key=key)))
-            except CacheServiceError as error:
-                _log.warning("could not remove %s after a cancelled write: %s", format_key(key), error)
-
-        deletion = self._spawn(delete())
-        if not self._is_closed:
-            self._router().add_cleanup(deletion)
-        return deletion
+            await self._loading().write(checked_key(key), value, writer, options)
 
     def write_behind(
         self,
@@ -601,7 +603,9 @@ class Client(Commands[Value]):
         async with cache.write_behind(save_all) as behind:
             await behind.set("counter:1", b"17")
         """
-        cache = CacheAccess(lambda key, value: self.set(key, value, ttl), self._changed, self.delete_many)
+        cache = CacheAccess(
+            lambda key, value: self.set(key, value, ttl), ClientHost(self).changed, self.delete_many
+        )
         return self._unsaved.add(WriteBehind(cache, writer, max_pending, max_batch, wait), self._values)
 
     # Scans
@@ -643,83 +647,29 @@ class Client(Commands[Value]):
 
     # Collections
 
-    def _collection_loading(self) -> ReadThrough:
-        """Binds the client to the running event loop, and returns its ReadThrough for collections."""
-        self._loading()  # Binds the client to the running event loop.
-        return self.collection_read_through
-
     def sorted_set(self, key: str, member: type[Member] = str) -> SortedSet[Member, Value]:  # type: ignore[assignment]
         """Returns a handle for the sorted set at `key`, without calling a node.
 
         `member` is the members' type, such as int or UUID. Its constructor must accept their str().
         """
-        return SortedSet(self, key, member)
+        return SortedSet(ClientHost(self), key, member)
 
     def hash(self, key: str) -> Hash[Value]:
         """Returns a handle for the hash (a map of named fields) at `key`, without calling a node."""
-        return Hash(self, key)
+        return Hash(ClientHost(self), key)
 
     def list(self, key: str) -> ValueList[Value]:
         """Returns a handle for the list at `key`, without calling a node."""
-        return ValueList(self, key)
+        return ValueList(ClientHost(self), key)
 
     def unsorted_set(self, key: str, member: type[Member] = str) -> UnsortedSet[Member, Value]:  # type: ignore[assignment]
         """Returns a handle for the set at `key`, without calling a node.
 
         `member` is the members' type, such as int or UUID. Its constructor must accept their str().
         """
-        return UnsortedSet(self, key, member)
-
-    async def _pop(self, pop: Pop) -> Any:
-        key = pop.request.key
-        router = self._router()
-        if key in self._pops.undoing:
-            await self._pops.wait_for_returns(key, self._timeout)
-        if pop.is_undone:
-            return None  # Its thread was interrupted before the request could be sent.
-        with self._telemetry.span(name_of(pop.request)), self._writing((key,)):
-            response: Any = router.execute(RpcOperation(NonIdempotentBatch, key, pop.request))
-            with self._cancellable:
-                await self._pops.track(pop, response)
-            return response.result()
-
-    async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
-        self._loading()  # Binds the client to the running event loop.
-        if (undone := self._pops.undo(pop)) is not None and self._opened is not None:
-            self._opened.add_cleanup(undone, pop.response)
-        if wait:
-            await self._pops.wait_for_returns(pop.request.key)
-
-    async def _find_collection(self, read: Operation) -> Any:
-        """Reads a collection before a possible load. Returns None if the cache is unreachable."""
-        self._loading()  # Binds the client to the running event loop.
-        return await self.collection_loads.try_read(self._perform, read, (read.key,))
-
-    async def _load_collection(
-        self,
-        key: str,
-        loader: Callable[[str], Any],
-        encode: Callable[[Any], bytes | None],
-        options: CachingOptions,
-        wait: float | None,
-    ) -> bytes | None:
-        """Loads a missing collection once across all processes. CollectionCalls describes the result."""
-
-        async def load() -> bytes | None:
-            return encode(await call_async(loader, key))
-
-        loaded: bytes | None = await self._collection_loading().get_one(key, load, options, wait)
-        return loaded
+        return UnsortedSet(ClientHost(self), key, member)
 
     # Publish/subscribe
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Runs the coroutine in a task that ends with the client at the latest."""
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(consume_exception)
-        return task
 
     def subscribe(self, topic: str, *, timeout: Duration = None) -> Subscription[Value]:
         """Subscribes to a topic.
@@ -736,7 +686,7 @@ class Client(Commands[Value]):
         With `timeout`, each wait for an item raises DeadlineExceeded after that many seconds. The
         subscription goes on, and the next wait returns the next item.
         """
-        return Subscription(self, checked_text("topic", topic), self._values, checked_timeout(timeout))
+        return Subscription(ClientHost(self), checked_text("topic", topic), checked_timeout(timeout))
 
     def node_addresses(self) -> builtins.list[str]:
         """Returns the addresses of the nodes. Raises Unavailable if the client is closed."""
@@ -764,7 +714,7 @@ class Client(Commands[Value]):
                 LeasedReadBatch if self._near is None else LeasedCopyBatch,
                 self.loads.release_lease,
                 nearest=self._nearest,
-                hedges=self._hedges,
+                hedges=self._options.hedges,
             )
             if self._telemetry.is_enabled:
                 self._opened.trace()
@@ -851,6 +801,13 @@ class Client(Commands[Value]):
                     response.add_done_callback(lambda _: self._avoid_if_lost(call, node.address))
             raise
 
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(consume_exception)
+        return task
+
     def _start_repeats(self) -> None:
         is_running = self._repeating is not None and not self._repeating.done()
         if self._failed_invalidations and not (is_running or self._is_closed):
@@ -880,39 +837,9 @@ class Client(Commands[Value]):
     ) -> Any:
         return await self._call(rpc, idempotent=True, first=self._primary(key), extra_seconds=extra_seconds)
 
-    async def _remove_undecodable(self, key: str, values: Values[Any]) -> None:
-        """Removes the entry if `values` cannot decode it."""
-        found = await self._execute(RpcOperation(LookupBatch, key, pb.GetRequest(key=key)))
-        outcome = OUTCOMES[found.outcome]
-        is_usable = values.can_decode(found.value) if outcome.has_value else values.allows_absence
-        if is_usable or outcome is Outcome.MISS:
-            return
-        # A cached absence matches no condition.
-        delete = pb.DeleteRequest(key=key, if_version=found.version if outcome.has_value else None)
-        await self._change(RpcOperation(OperationBatch, key, delete))
-
-    async def _changed(self, versions: dict[str, int]) -> builtins.list[str]:
-        """Returns the keys that have no fresh entry of the given version. Unchanged values are not sent."""
-
-        async def is_current(key: str, version: int) -> bool:
-            read = RpcOperation(LookupBatch, key, pb.GetRequest(key=key, known_version=version))
-            try:
-                found = await self._execute(read)
-            except (Unavailable, DeadlineExceeded):
-                raise
-            except CacheServiceError:
-                return False  # For instance, the key holds a collection, or this caller may only write.
-            return bool(found.outcome == pb.GET_OUTCOME_HIT and found.version == version)
-
-        current = await asyncio.gather(*starmap(is_current, versions.items()), return_exceptions=True)
-        for error in current:
-            if isinstance(error, BaseException):
-                raise error
-        return [key for key, is_same in zip(versions, current, strict=True) if not is_same]
-
     def _start_watching(self) -> None:
         sdk.detect()
-        if self._is_direct:
+        if self._options.is_direct:
             self._watch.start()
         elif self._near is not None:
             self._near.watch.start_relayed()
@@ -925,13 +852,159 @@ class Client(Commands[Value]):
             self._opened.place(placement)
 
 
-def _copy(kind: type[Client[Any]], options: dict[str, Any]) -> Client[Any]:
-    client = kind.__new__(kind)
-    for name, value in options.items():
-        setattr(client, name, value)
-    client._loop, client._unsaved = None, UnsavedValues()
-    client._reset()
-    return client
+# ruff: disable[SLF001]
+class ClientHost(Host[Value]):
+    """The `Host` of a Client or a view. Only this module uses the private members of a Client."""
+
+    def __init__(self, client: Client[Value]) -> None:
+        self._client = client
+        self.values, self.cached_prefixes = client._values, client._cached_prefixes
+        self.perform = client._perform
+
+    @property
+    def timeout(self) -> float:
+        return self._client.timeout
+
+    @property
+    def nodes(self) -> Nodes:
+        return self._client.nodes
+
+    @property
+    def subscriptions(self) -> WeakSet[Any]:
+        return self._client._subscriptions
+
+    def node_addresses(self) -> list[str]:
+        return self._client.node_addresses()
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        return self._client._spawn(work)
+
+    def execute(self, operation: Operation) -> Awaitable[Any]:
+        return self._client._execute(operation)
+
+    def change(self, operation: Operation) -> Awaitable[Any]:
+        return self._client._change(operation)
+
+    async def delete(self, key: str, *, if_version: int | None = None) -> bool:
+        return await self._client.delete(key, if_version=if_version)
+
+    async def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
+        return await self._client.get_many(keys)
+
+    async def pop(self, pop: Pop) -> Any:
+        client, key = self._client, pop.request.key
+        router = client._router()
+        if key in client._pops.undoing:
+            await client._pops.wait_for_returns(key, client._timeout)
+        if pop.is_undone:
+            return None  # Its thread was interrupted before the request could be sent.
+        with client._telemetry.span(name_of(pop.request)), client._writing((key,)):
+            response: Any = router.execute(RpcOperation(NonIdempotentBatch, key, pop.request))
+            with client._cancellable:
+                await client._pops.track(pop, response)
+            return response.result()
+
+    async def undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
+        self._client._loading()  # Binds the client to the running event loop.
+        if (undone := self._client._pops.undo(pop)) is not None and self._client._opened is not None:
+            self._client._opened.add_cleanup(undone, pop.response)
+        if wait:
+            await self._client._pops.wait_for_returns(pop.request.key)
+
+    async def find_collection(self, read: Operation) -> Any:
+        self._client._loading()  # Binds the client to the running event loop.
+        return await self._client.collection_loads.try_read(self.perform, read, (read.key,))
+
+    async def load_collection(
+        self,
+        key: str,
+        loader: Callable[[str], Any],
+        encode: Callable[[Any], bytes | None],
+        options: CachingOptions,
+        wait: float | None,
+    ) -> bytes | None:
+        async def load() -> bytes | None:
+            return encode(await call_async(loader, key))
+
+        loaded: bytes | None = await self.collection_loading().get_one(key, load, options, wait)
+        return loaded
+
+    def delete_ahead(self, key: str) -> asyncio.Task[None]:
+        async def delete() -> None:
+            try:
+                await self.change(RpcOperation(UpkeepBatch, key, pb.DeleteRequest(key=key)))
+            except CacheServiceError as error:
+                _log.warning("could not remove %s after a cancelled write: %s", format_key(key), error)
+
+        deletion = self.spawn(delete())
+        if not self._client._is_closed:
+            self._client._router().add_cleanup(deletion)
+        return deletion
+
+    async def remove_undecodable(self, key: str, values: Values[Any]) -> None:
+        found = await self.execute(RpcOperation(LookupBatch, key, pb.GetRequest(key=key)))
+        outcome = OUTCOMES[found.outcome]
+        is_usable = values.can_decode(found.value) if outcome.has_value else values.allows_absence
+        if is_usable or outcome is Outcome.MISS:
+            return
+        # A cached absence matches no condition.
+        delete = pb.DeleteRequest(key=key, if_version=found.version if outcome.has_value else None)
+        await self.change(RpcOperation(OperationBatch, key, delete))
+
+    # What a SyncClient may ask in addition
+
+    @property
+    def options(self) -> Options:
+        return self._client._options
+
+    @property
+    def router(self) -> Router | None:
+        """The router; None before the first call, and once the client is closed."""
+        return self._client._opened
+
+    def view(self, values: Values[Any]) -> Client[Any]:
+        """Returns a view of the client with these values."""
+        return self._client._view(values)
+
+    def perform_observed(self, operation: Operation) -> Coroutine[Any, Any, Any]:
+        """Like `perform`, but always returns a coroutine."""
+        return self._client._perform_observed(operation)
+
+    def collection_loading(self) -> ReadThrough:
+        """Binds the client to the running event loop, and returns its ReadThrough for collections."""
+        self._client._loading()
+        return self._client.collection_read_through
+
+    async def changed(self, versions: dict[str, int]) -> builtins.list[str]:
+        """Returns the keys that have no fresh entry of the given version. Unchanged values are not sent."""
+
+        async def is_current(key: str, version: int) -> bool:
+            read = RpcOperation(LookupBatch, key, pb.GetRequest(key=key, known_version=version))
+            try:
+                found = await self.execute(read)
+            except (Unavailable, DeadlineExceeded):
+                raise
+            except CacheServiceError:
+                return False  # For instance, the key holds a collection, or this caller may only write.
+            return bool(found.outcome == pb.GET_OUTCOME_HIT and found.version == version)
+
+        current = await asyncio.gather(*starmap(is_current, versions.items()), return_exceptions=True)
+        for error in current:
+            if isinstance(error, BaseException):
+                raise error
+        return [key for key, is_same in zip(versions, current, strict=True) if not is_same]
+
+    def take_over(self, abandoned: AbandonedWrites) -> None:
+        """Makes later writes wait for those that were abandoned on other connections."""
+        self._client._router().take_over(abandoned)
+
+    def record_failures_in(self, failed: FailedInvalidations) -> None:
+        """Makes a new client share its failed invalidations with the calling threads."""
+        self._client._failed_invalidations = failed
+
+    def start_repeats(self) -> None:
+        """Repeats the failed invalidations in the background."""
+        self._client._start_repeats()
 
 
 def with_members(new: Callable[[], Client[T]], members: tuple[Sequence[str], str] | None) -> Client[T]:
@@ -941,3 +1014,6 @@ def with_members(new: Callable[[], Client[T]], members: tuple[Sequence[str], str
         client.nodes.set_members(*members)
         client._watch.cluster_id = members[1]
     return client
+
+
+# ruff: enable[SLF001]

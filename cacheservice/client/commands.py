@@ -278,7 +278,7 @@ class Commands(ABC, Generic[Value]):
         total: int | None = await self._perform(Increment(key, delta, initial, ttl, if_present))
         return total
 
-    # Rate limits and the versions of locks
+    # Rate limits
 
     async def rate_limit(
         self, key: str, limit: int, period: Duration, *, burst: int | None = None, cost: int = 1
@@ -293,11 +293,6 @@ class Commands(ABC, Generic[Value]):
         """
         decision: RateLimitResult = await self._perform(RateLimit(key, limit, period, burst, cost))
         return decision
-
-    async def _version_with(self, key: str, value: bytes) -> int:
-        """Returns the version of the key's entry if it has exactly these bytes, and otherwise 0."""
-        found = await self._execute(RpcOperation(LookupBatch, key, pb.GetRequest(key=key)))
-        return int(found.version) if found.value == value else 0
 
     # Many keys
 
@@ -729,14 +724,6 @@ class Commands(ABC, Generic[Value]):
         """Returns the address of the key's primary, or None while the ring is unknown."""
         placement = self.placement
         return None if placement is None else placement.owners(key)[0]
-
-    async def _set(self, request: pb.SetRequest, size: int, *, is_renewal: bool) -> SetResult:
-        """Writes the entry of a lock, whose value has `size` bytes."""
-        operation = SetRpc(request, size)
-        if is_renewal:
-            operation.batch_type = UpkeepBatch
-        written: SetResult = await self._change(operation)
-        return written
 
     def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
         return _NO_COPIES if self._near is None else self._near.copies.writing(keys)

@@ -12,15 +12,17 @@ import math
 import os
 import random
 import secrets
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from inspect import iscoroutinefunction
 from types import TracebackType
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
+from cacheservice.client.batching.batch import LookupBatch, UpkeepBatch
+from cacheservice.client.batching.operations import RpcOperation, SetRpc
+from cacheservice.client.host import Host, KeyHost
 from cacheservice.client.values.arguments import Duration, checked_milliseconds, checked_wait
 from cacheservice.client.values.keys import checked_key
-from cacheservice.client.values.results import SetResult
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -49,20 +51,6 @@ _FIRST_PAUSE_SECONDS = 0.005
 _LONGEST_PAUSE_SECONDS = 0.2
 _MAX_WRITES = 3
 """Attempts in a row at a write whose outcome is unknown."""
-
-
-class LockCalls(Protocol):
-    """The methods of Client that locks use."""
-
-    async def _set(self, request: pb.SetRequest, size: int, *, is_renewal: bool) -> SetResult: ...
-
-    async def _version_with(self, key: str, value: bytes) -> int: ...
-
-    async def delete(self, key: str, *, if_version: int | None = None) -> bool: ...
-
-
-class AsyncLockCalls(LockCalls, Protocol):
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
 
 class Claim:
@@ -96,7 +84,7 @@ class Claim:
         remaining = self.remaining()
         return max(remaining - self._ttl * 2 / 3, min(remaining, self._ttl / 10, _LONGEST_PAUSE_SECONDS))
 
-    async def attempt(self, cache: LockCalls) -> float:
+    async def attempt(self, cache: KeyHost) -> float:
         """Tries to acquire the lock. Returns the seconds until the next attempt, or 0 if there is none."""
         try:
             if await self._write(cache):
@@ -110,7 +98,7 @@ class Claim:
         self._pause = min(2 * self._pause, _LONGEST_PAUSE_SECONDS)
         return max(0, min(random.uniform(self._pause / 2, self._pause), self._waits_until - real_time()))
 
-    async def renew(self, cache: LockCalls) -> None:
+    async def renew(self, cache: KeyHost) -> None:
         """Tries to extend the lock. Returns no later than the lock runs out."""
         if not (remaining := self.remaining()):
             return
@@ -121,7 +109,7 @@ class Claim:
         except (CacheServiceError, TimeoutError) as error:
             _log.debug("could not renew the lock %s: %r", format_key(self._key), error)
 
-    async def release(self, cache: LockCalls) -> None:
+    async def release(self, cache: KeyHost) -> None:
         """Deletes the lock's entry if this caller holds it. If the cluster fails, it is left to expire."""
         if not (self._version or self._unanswered_writes):
             return
@@ -129,7 +117,7 @@ class Claim:
             for _ in range(_MAX_WRITES):
                 if self._version and await cache.delete(self._key, if_version=self._version):
                     return
-                self._version = await cache._version_with(self._key, self._holder)
+                self._version = await self._own_version(cache)
                 if not self._version:
                     self.is_lost = True
                     return
@@ -137,7 +125,7 @@ class Claim:
             level = logging.WARNING if self.token else logging.DEBUG
             _log.log(level, "the lock %s may stay until it expires: %s", format_key(self._key), error)
 
-    async def _write(self, cache: LockCalls) -> bool:
+    async def _write(self, cache: KeyHost) -> bool:
         """Creates or renews the lock's entry. Returns False if this caller does not hold the lock.
 
         Only an acknowledged write extends the lock, and it counts from before it was sent.
@@ -148,10 +136,13 @@ class Claim:
                 request.if_version = self._version
             else:
                 request.if_absent = True
+            operation = SetRpc(request, len(self._holder))
+            if self.token:
+                operation.batch_type = UpkeepBatch
             valid_until = real_time() + self._ttl * (1 - MAX_DRIFT)
             self._unanswered_writes += 1
             with suppress(OutcomeUnknown):
-                written = await cache._set(request, len(self._holder), is_renewal=self.token > 0)
+                written = await cache.change(operation)
                 self._unanswered_writes -= 1
                 if written:
                     self._version = written.version
@@ -162,10 +153,15 @@ class Claim:
                     self._valid_until = valid_until
                     return True
                 if self._version or self._unanswered_writes:
-                    self._version = await cache._version_with(self._key, self._holder)
+                    self._version = await self._own_version(cache)
                 if not self._version:
                     return False
         raise OutcomeUnknown(f"no write of the lock {format_key(self._key)} was acknowledged")
+
+    async def _own_version(self, cache: KeyHost) -> int:
+        """Returns the version of the lock's entry if this caller holds it, and otherwise 0."""
+        found = await cache.execute(RpcOperation(LookupBatch, self._key, pb.GetRequest(key=self._key)))
+        return int(found.version) if found.value == self._holder else 0
 
 
 class BaseLock:
@@ -239,7 +235,7 @@ class Lock(BaseLock):
 
     def __init__(
         self,
-        cache: AsyncLockCalls,
+        cache: Host[Any],
         name: str,
         ttl: Duration,
         wait: Duration,
@@ -271,14 +267,14 @@ class Lock(BaseLock):
                 self._renewals = asyncio.create_task(self._renew(claim))
             else:
                 self._claim = None
-                self._cache._spawn(claim.release(self._cache))
+                self._cache.spawn(claim.release(self._cache))
         return claim.token > 0
 
     async def release(self) -> bool:
         """Releases the lock, even if this call is cancelled. Returns False if it had been lost."""
         claim = self._end_claim()
         self._renewals.cancel()
-        await asyncio.wait([self._cache._spawn(claim.release(self._cache))])
+        await asyncio.wait([self._cache.spawn(claim.release(self._cache))])
         return not claim.is_lost
 
     async def _renew(self, claim: Claim) -> None:

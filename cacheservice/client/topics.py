@@ -5,18 +5,15 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Coroutine
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Final, Generic, Protocol, Self
-from weakref import WeakSet
+from typing import Any, Final, Generic, Self
 
 from cacheservice.client.cluster.channel import Backoff
-from cacheservice.client.cluster.nodes import Nodes
+from cacheservice.client.host import Host
 from cacheservice.client.loading.load import timeout_or_none
 from cacheservice.client.values.arguments import Duration, checked_seconds
 from cacheservice.client.values.codecs import Value
-from cacheservice.client.values.values import Values
 from cacheservice.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -49,33 +46,16 @@ class TopicGap:
     """Number of lost messages; 0 if it is unknown, and possibly zero."""
 
 
-class SubscribingClient(Protocol):
-    """The part of Client that a subscription uses."""
-
-    nodes: Nodes
-    _subscriptions: WeakSet[Subscription[Any]]
-
-    @property
-    def timeout(self) -> float: ...
-
-    def node_addresses(self) -> list[str]: ...
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
-
-
 class Subscription(Generic[Value]):
     """An async context manager and iterator over a topic's messages and gaps. Reconnects automatically."""
 
-    def __init__(
-        self, cache: SubscribingClient, topic: str, values: Values[Value], timeout: float | None = None
-    ) -> None:
+    def __init__(self, cache: Host[Value], topic: str, timeout: float | None = None) -> None:
         self.topic = topic
         self.seen: dict[int, int] = {}
         """The last sequence number received in each epoch of the topic, the latest epoch last."""
         self.pending: deque[TopicMessage[Value] | TopicGap] = deque()
         """Items that were read from the stream but not yet returned to the application."""
         self._cache = cache
-        self._values = values
         self._timeout = timeout
         self._call: Any = None
         self._reading = asyncio.Lock()
@@ -125,7 +105,7 @@ class Subscription(Generic[Value]):
     def close(self) -> None:
         """Ends the subscription, and the iteration if one is waiting for a message."""
         self._is_closed = True
-        self._cache._subscriptions.discard(self)
+        self._cache.subscriptions.discard(self)
         if self._call is not None:
             self._call.cancel()
         if self._reconnect is not None:
@@ -145,7 +125,7 @@ class Subscription(Generic[Value]):
             return
         if self._reconnect is None:
             # In a task, because waits that are shorter than an attempt to connect would abort each attempt.
-            self._reconnect = self._cache._spawn(self._resubscribe())
+            self._reconnect = self._cache.spawn(self._resubscribe())
         await asyncio.wait([self._reconnect])
         ended, self._reconnect = self._reconnect, None
         if not ended.cancelled():
@@ -196,7 +176,7 @@ class Subscription(Generic[Value]):
             self._apply(first)
             if not self._is_closed:
                 self._call, call = call, None
-                self._cache._subscriptions.add(self)
+                self._cache.subscriptions.add(self)
         except CallFailed as failure:
             raise from_call(*failure.status) from None
         except TimeoutError:
@@ -216,7 +196,7 @@ class Subscription(Generic[Value]):
             del self.seen[next(iter(self.seen))]
         match response.WhichOneof("event"):
             case "value":
-                value: Any = self._values.read(self.topic, response.value, _UNDECODABLE)
+                value: Any = self._cache.values.read(self.topic, response.value, _UNDECODABLE)
                 self.pending.append(TopicGap(1) if value is _UNDECODABLE else TopicMessage(value))
             case "gap":
                 self.pending.append(TopicGap(response.gap.lost))

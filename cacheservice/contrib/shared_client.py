@@ -13,6 +13,7 @@ from cacheservice.client.commands import Commands
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.load import CachingOptions, Load, running_loads
 from cacheservice.client.loading.read_through import LoadPlan
+from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.values.arguments import Duration
 from cacheservice.errors import (
     CacheServiceError,
@@ -61,6 +62,7 @@ class SharedClient:
         others = dict(options)
         self._raises = bool(others.pop("raise_errors", False))
         self.client = SyncClient(targets, **others)
+        self._host = SyncClientHost(self.client)
         self._circuit = CacheBreaker()
 
     @classmethod
@@ -85,7 +87,7 @@ class SharedClient:
 
     def call(self, work: Work[T], fallback: T) -> T:
         """Runs `work` in the calling thread. Returns `fallback` if the cache fails."""
-        return self._guarded(self.client._command, work, fallback)
+        return self._guarded(self._host.command, work, fallback)
 
     def _guarded(self, call: Callable[[Any], T], argument: object, fallback: T) -> T:
         if not self._may_call():

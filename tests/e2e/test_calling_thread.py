@@ -369,7 +369,7 @@ def test_the_calls_that_interrupt_a_leader_share_a_session(cache: SyncClient) ->
 
 
 def test_close_does_not_fail_behind_a_stuck_leader(cache: SyncClient) -> None:
-    stuck = cache._commands._sessions.current()
+    stuck = cache._sessions.current()
     stuck.is_retired = True
     cache.close()
     stuck.retire()

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, TypedDict, cast
+from typing import Any, Final, Generic, TypedDict, cast
 
 from typing_extensions import TypeVar
 
-from cacheservice.client.batching.batch import LookupBatch, NonIdempotentBatch, Operation
+from cacheservice.client.batching.batch import LookupBatch, NonIdempotentBatch
 from cacheservice.client.batching.operations import RpcOperation
+from cacheservice.client.host import CollectionHost
 from cacheservice.client.loading.load import CachingOptions, enclosing_loads
 from cacheservice.client.loading.single_flight import NESTED_WAIT_SECONDS
 from cacheservice.client.values.arguments import (
@@ -23,7 +24,6 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
-from cacheservice.client.values.values import Values
 from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import cache_pb2
@@ -33,55 +33,6 @@ from cacheservice.wire.flat import RPC_BY_REQUEST
 
 EXISTS: Final = b""
 """The result of a load if another caller has written the collection, which must then be read."""
-
-
-@dataclass(slots=True)
-class Pop:
-    """A pop of a list, which can be undone until its elements have reached the caller."""
-
-    request: pb.ListPopRequest
-    response: Any = None
-    """The future of the response, or the Call of a blocking client; None until the request is sent."""
-    sequence: int = 0
-    """Position among the pops that the client has sent."""
-    is_undone: bool = False
-    excluded: frozenset[int] = frozenset()
-    """Positions of the elements that are not pushed back if the pop is undone."""
-
-
-class CollectionCalls(Protocol[Value]):
-    """The part of a client that collections use."""
-
-    _values: Values[Value]
-    _cached_prefixes: tuple[str, ...]
-    """The key prefixes that the near cache covers."""
-
-    def _perform(self, operation: Operation) -> Awaitable[Any]: ...
-
-    async def _pop(self, pop: Pop) -> Any:
-        """Sends the request of a list pop, so that it can be undone. Returns the response."""
-
-    async def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
-        """Pushes popped elements back onto their list; in the background, unless `wait` is true."""
-
-    async def _find_collection(self, read: Operation) -> Any:
-        """Reads a collection before a possible load. Returns None if the cache is unreachable."""
-
-    async def _load_collection(
-        self,
-        key: str,
-        loader: Callable[[str], Any],
-        encode: Callable[[Any], bytes | None],
-        options: CachingOptions,
-        wait: float | None,
-    ) -> bytes | None:
-        """Loads a missing collection once across all processes.
-
-        Returns the result of `encode`, None for an empty collection, or EXISTS if another process has loaded
-        it.
-        """
-
-    async def get_many(self, keys: Iterable[str]) -> dict[str, Value]: ...
 
 
 def name_of(request: Any) -> str:
@@ -255,17 +206,17 @@ class Collection(Generic[Value]):
 
     __slots__ = ("_client", "key")
 
-    def __init__(self, client: CollectionCalls[Value], key: str) -> None:
+    def __init__(self, client: CollectionHost[Value], key: str) -> None:
         self._client = client
         self.key = checked_key(key)
 
     def _read(self, request: Any) -> Awaitable[Any]:
-        return self._client._perform(RpcOperation(LookupBatch, self.key, request))
+        return self._client.perform(RpcOperation(LookupBatch, self.key, request))
 
     def _write(self, request: Any, options: WriteOptions) -> Awaitable[Any]:
         if options:
             apply_write_options(request.terms, **options)
-        return self._client._perform(RpcOperation(NonIdempotentBatch, self.key, request))
+        return self._client.perform(RpcOperation(NonIdempotentBatch, self.key, request))
 
     async def _read_or_load(
         self,
@@ -278,7 +229,7 @@ class Collection(Generic[Value]):
 
         `write` builds that request from the loader's result and a description of it for error messages.
         """
-        found = await self._client._find_collection(RpcOperation(LookupBatch, self.key, request))
+        found = await self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
         if found is not None and found.size:
             return found
 
@@ -286,7 +237,7 @@ class Collection(Generic[Value]):
             return operation_of(write(contents, _LOADED)).SerializeToString() if contents else None
 
         caching, wait = _load_options(**options)
-        loaded = await self._client._load_collection(self.key, loader, encode, caching, wait)
+        loaded = await self._client.load_collection(self.key, loader, encode, caching, wait)
         if loaded == EXISTS:
             return await self._read(request)
         return write({}, _LOADED) if loaded is None else request_in(KeyOperation.FromString(loaded))

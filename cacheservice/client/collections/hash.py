@@ -66,7 +66,7 @@ class Hash(Collection[Value]):
     async def get(self, name: str) -> Value | None:
         """Returns the value of a field, or None."""
         fields = (await self._get((checked_text("name", name),))).fields
-        return self._client._values.read(name, fields[0].value, None) if fields else None
+        return self._client.values.read(name, fields[0].value, None) if fields else None
 
     async def get_many(self, names: Iterable[str]) -> dict[str, Value]:
         """Returns the values of the given fields that exist."""
@@ -117,7 +117,7 @@ class Hash(Collection[Value]):
     def _set_request(self, fields: Mapping[str, Value], argument: str = "fields") -> pb.HashSetRequest:
         check_mapping(argument, fields, "names to values")
         request = pb.HashSetRequest(key=self.key)
-        add, encode = request.fields.add, self._client._values.encode
+        add, encode = request.fields.add, self._client.values.encode
         for name, value in fields.items():
             field = add()
             field.name, field.value = checked_text("name", name), encode(self.key, value)
@@ -127,8 +127,8 @@ class Hash(Collection[Value]):
         return self._read(pb.HashGetRequest(key=self.key, names=names))
 
     def _all_fields(self, found: Any) -> dict[str, Value]:
-        decode = self._client._values.decode
+        decode = self._client.values.decode
         return {field.name: decode(self.key, field.value) for field in found.fields[:]}
 
     def _fields(self, found: Any) -> dict[str, Value]:
-        return self._client._values.read_many({field.name: field.value for field in found.fields[:]})
+        return self._client.values.read_many({field.name: field.value for field in found.fields[:]})

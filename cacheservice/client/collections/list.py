@@ -14,13 +14,13 @@ from cacheservice.client.collections.collection import (
     Collection,
     CollectionWrite,
     LoadOptions,
-    Pop,
     Popped,
     WriteOptions,
     apply_write_options,
     checked_count,
     state_of,
 )
+from cacheservice.client.host import Pop
 from cacheservice.client.values.arguments import check_iterable, checked_int32, checked_uint32
 from cacheservice.client.values.codecs import Value
 from cacheservice.errors import CacheServiceError, OutcomeUnknown, UndecodableValue, format_key
@@ -74,7 +74,7 @@ class ValueList(Collection[Value]):
             apply_write_options(request.terms, **options)
         pop = Pop(request)
         try:
-            response = await self._client._pop(pop)
+            response = await self._client.pop(pop)
             if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
                 raise OutcomeUnknown(
                     f"elements of {format_key(self.key)} were removed, but the response was lost"
@@ -83,7 +83,7 @@ class ValueList(Collection[Value]):
         except (CacheServiceError, GeneratorExit):
             raise  # The pop itself has failed, or the event loop is gone.
         except BaseException:
-            await self._client._undo_pop(pop)
+            await self._client.undo_pop(pop)
             raise
 
     async def range(self, first: int = 0, count: int | None = None) -> list[Value]:
@@ -115,7 +115,7 @@ class ValueList(Collection[Value]):
 
     def _push_request(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
         check_iterable(name, elements, "values")
-        encode = self._client._values.encode
+        encode = self._client.values.encode
         return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
 
     def _positions(self, first: int, count: int | None) -> pb.ListRangeRequest:
@@ -131,7 +131,7 @@ class ValueList(Collection[Value]):
         elements = found.elements[:]
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
-        decode = self._client._values.decode
+        decode = self._client.values.decode
         return [decode(self.key, data) for data in elements]
 
     async def _decode_popped(self, pop: Pop, encoded: Sequence[bytes]) -> list[Value]:
@@ -139,7 +139,7 @@ class ValueList(Collection[Value]):
         errors: dict[int, UndecodableValue] = {}
         for position, data in enumerate(encoded):
             try:
-                elements.append(self._client._values.decode(self.key, data))
+                elements.append(self._client.values.decode(self.key, data))
             except UndecodableValue as error:
                 errors[position] = error
         if not errors:
@@ -154,7 +154,7 @@ class ValueList(Collection[Value]):
         # `pop` keeps the undecodable elements, in case the caller is interrupted before it gets the error.
         others = replace(pop, excluded=frozenset(errors))
         pop.excluded = frozenset(range(len(encoded))) - others.excluded
-        await self._client._undo_pop(others, wait=True)
+        await self._client.undo_pop(others, wait=True)
         raise failure from first.__cause__
 
 

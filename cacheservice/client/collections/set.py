@@ -8,7 +8,6 @@ from typing import Any, Generic, Unpack
 
 from cacheservice.client.collections.collection import (
     Collection,
-    CollectionCalls,
     LoadOptions,
     Member,
     Members,
@@ -18,6 +17,7 @@ from cacheservice.client.collections.collection import (
     checked_count,
     removed_by,
 )
+from cacheservice.client.host import CollectionHost
 from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
@@ -37,7 +37,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
 
     __slots__ = ("_members",)
 
-    def __init__(self, client: CollectionCalls[Value], key: str, member: type[Member]) -> None:
+    def __init__(self, client: CollectionHost[Value], key: str, member: type[Member]) -> None:
         super().__init__(client, key)
         self._members = Members(key, member)
 

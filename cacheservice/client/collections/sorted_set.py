@@ -8,7 +8,6 @@ from typing import Any, Final, Generic, Literal, Unpack, get_args
 
 from cacheservice.client.collections.collection import (
     Collection,
-    CollectionCalls,
     Incremented,
     LoadOptions,
     Member,
@@ -19,6 +18,7 @@ from cacheservice.client.collections.collection import (
     removed_by,
     state_of,
 )
+from cacheservice.client.host import CollectionHost
 from cacheservice.client.values.arguments import (
     check_mapping,
     checked_bound,
@@ -64,7 +64,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
 
     __slots__ = ("_members",)
 
-    def __init__(self, client: CollectionCalls[Value], key: str, member: type[Member]) -> None:
+    def __init__(self, client: CollectionHost[Value], key: str, member: type[Member]) -> None:
         super().__init__(client, key)
         self._members = Members(key, member)
 
@@ -175,7 +175,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         But if the near cache keeps this key, the members come from there, and the values from `get_many`.
         """
         request = self._ranks(first, checked_count(count), highest_first)
-        if self.key.startswith(self._client._cached_prefixes):
+        if self.key.startswith(self._client.cached_prefixes):
             return await self._near_cached_entries(request, checked_text("prefix", prefix))
         request.values_under = checked_text("prefix", prefix)
         request.without_scores = True
@@ -183,7 +183,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         texts = found.members[:]  # Slices are faster than to iterate over the fields.
         failed = {error.index: prefix + texts[error.index] for error in found.errors[:]}
         missing = {*found.missing[:], *failed}
-        values: list[Value | None] = self._client._values.read_all(texts, found.values[:], missing)
+        values: list[Value | None] = self._client.values.read_all(texts, found.values[:], missing)
         if failed:
             # Ask for these again. Usually they did not fit into the response for all callers.
             again = await self._client.get_many(failed.values())

@@ -12,9 +12,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from inspect import iscoroutinefunction
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from cacheservice.client.batching.batch import LeasedRead
+from cacheservice.client.host import Host
 from cacheservice.client.loading.load import (
     Acquired,
     CachingOptions,
@@ -51,14 +52,6 @@ _UNDECODABLE: Final = object()
 ManyLoader = Callable[[list[str]], Awaitable[Mapping[str, Any]]]
 _Waits = dict[asyncio.Task[Any], str]
 """The keys that other callers are loading, by the task that waits for each."""
-
-
-class Deleter(Protocol):
-    """The methods of Client that write-through uses."""
-
-    async def delete(self, key: str) -> bool: ...
-
-    def _delete_ahead(self, key: str) -> asyncio.Task[None]: ...
 
 
 def load_options(
@@ -154,13 +147,13 @@ class ReadThrough:
         self,
         loads: SingleFlight,
         values: Values[Any],
-        remove_undecodable: Callable[[str, Values[Any]], Awaitable[object]],
+        host: Host[Any],
         unsaved: UnsavedValues[WriteBehind] | None = None,
         tasks: _Tasks | None = None,
     ) -> None:
         self._loads = loads
         self._telemetry = loads.telemetry
-        self._remove_undecodable = remove_undecodable
+        self._host = host
         self._values = values
         self._tasks = tasks or _Tasks()
         self._unsaved = unsaved or UnsavedValues()
@@ -169,7 +162,7 @@ class ReadThrough:
         """Returns a ReadThrough for a view. Views share loads as bytes, and each caller decodes its own."""
         if values is self._values:
             return self
-        return ReadThrough(self._loads, values, self._remove_undecodable, self._unsaved, self._tasks)
+        return ReadThrough(self._loads, values, self._host, self._unsaved, self._tasks)
 
     async def get(
         self, keys: list[str], loader: ManyLoader, options: CachingOptions, wait: float | None
@@ -231,7 +224,6 @@ class ReadThrough:
         value: Any,
         writer: Callable[[str, Any], Awaitable[object]],
         options: CachingOptions,
-        cache: Deleter,
     ) -> None:
         """Writes the value to the origin, then caches it (write-through).
 
@@ -240,15 +232,15 @@ class ReadThrough:
         """
         for queue in self._unsaved.queues_with(key):
             await queue.flush()  # An older queued value must not reach the origin after this write.
-        load = await self.begin_write(key, value, cache)
+        load = await self.begin_write(key, value)
         try:
             await call_async(writer, key, value)
         except GeneratorExit:
             raise  # The event loop was closed, and nothing can be awaited.
         except BaseException:
-            await self.abort_write(load, key, cache)
+            await self.abort_write(load, key)
             raise
-        await self.end_write(load, key, value, options, cache)
+        await self.end_write(load, key, value, options)
 
     async def begin(self, keys: list[str], reads: dict[str, LeasedRead] | None = None) -> LoadPlan:
         return await self._plan(time.monotonic(), await self._loads.acquire(keys, reads))
@@ -282,7 +274,7 @@ class ReadThrough:
 
     async def _remove(self, key: str) -> None:
         try:
-            await self._remove_undecodable(key, self._values)
+            await self._host.remove_undecodable(key, self._values)
         except CacheServiceError as error:
             _log.debug("could not remove the cached value of %s: %s", format_key(key), error)
 
@@ -386,47 +378,40 @@ class ReadThrough:
         _log.warning("serving stale values, because loading %s failed: %r", _format_keys(loads), error)
         return kept.found
 
-    async def begin_write(self, key: str, value: Any, cache: Deleter) -> Load | None:
+    async def begin_write(self, key: str, value: Any) -> Load | None:
         """Removes the key and takes its lease. Returns None if somebody else holds the lease.
 
         Refuses a value that the codec cannot handle, before the origin gets it.
         """
         if value is not None:
             self._decode_loaded(key, self._values.encode(key, value))
-        await cache.delete(key)
+        await self._host.delete(key)
         return next(iter((await self._loads.acquire([key])).loads), None)
 
-    async def end_write(
-        self,
-        load: Load | None,
-        key: str,
-        value: Any,
-        options: CachingOptions,
-        cache: Deleter,
-    ) -> None:
+    async def end_write(self, load: Load | None, key: str, value: Any, options: CachingOptions) -> None:
         """Caches the value. Removes the key unless the nodes confirm that the lease was still valid."""
-        with self._ending_write(load, key, cache):
+        with self._ending_write(load, key):
             try:
                 if load is not None:
                     await self.complete([load], {key: value}, options)
             except Exception:
-                await cache.delete(key)
+                await self._host.delete(key)
                 raise
             if load is None or not load.is_cached:
-                await cache.delete(key)
+                await self._host.delete(key)
 
-    async def abort_write(self, load: Load | None, key: str, cache: Deleter) -> None:
+    async def abort_write(self, load: Load | None, key: str) -> None:
         """Removes the key after its writer has raised: the origin may have committed the value anyway."""
-        with self._ending_write(load, key, cache):
+        with self._ending_write(load, key):
             try:
-                await cache.delete(key)
+                await self._host.delete(key)
             except CacheServiceError as error:
                 _log.warning("could not remove %s after its writer failed: %s", format_key(key), error)
             if load is not None:
                 await self.abort([load], None)
 
     @contextmanager
-    def _ending_write(self, load: Load | None, key: str, cache: Deleter) -> Iterator[None]:
+    def _ending_write(self, load: Load | None, key: str) -> Iterator[None]:
         """Makes `close` wait for the block. If that is cancelled, deletes the key ahead of later writes."""
         ended = asyncio.Future[None]()
         self._delay_close(ended)
@@ -434,7 +419,7 @@ class ReadThrough:
             with self._loads.ending([] if load is None else [load]):
                 yield
         except asyncio.CancelledError:
-            self._delay_close(cache._delete_ahead(key))
+            self._delay_close(self._host.delete_ahead(key))
             raise
         finally:
             if not ended.get_loop().is_closed():

@@ -19,7 +19,8 @@ from contextvars import copy_context
 from typing import Any, Generic, TypeVar
 
 from cacheservice.client.batching.abandoned import AbandonedWrites
-from cacheservice.client.client import Client
+from cacheservice.client.client import Client, ClientHost
+from cacheservice.client.invalidations import FailedInvalidations
 from cacheservice.client.sync import forking
 from cacheservice.client.sync.event_loop import new_event_loop
 from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
@@ -162,10 +163,13 @@ async def _raise(error: BaseException) -> None:
 class Background:
     """Runs calls of many threads on one event loop. Calls that arrive while it is busy start together."""
 
-    def __init__(self, client: Client[Any], previous: Background | None = None) -> None:
+    def __init__(self, client: Client[Any], failed: FailedInvalidations, previous: Background | None) -> None:
         """Takes over the loads and abandoned writes that this process's threads began with `previous`."""
         refuse_eventlet()
-        self._client = client
+        self.client = client
+        self._host = ClientHost(client)
+        self._failed_invalidations = failed
+        self._host.record_failures_in(failed)
         self._process = os.getpid()
         flights = client.loads, client.collection_loads
         self._loads = [flight.in_flight for flight in flights]
@@ -186,7 +190,7 @@ class Background:
         """Held by the thread that runs the event loop."""
         self._threads: list[threading.Thread] = []
         self._thread_id = 0
-        self._keeps_thread = client._near is not None or is_patched()
+        self._keeps_thread = self._host.options.near_cache is not None or is_patched()
         """Whether one thread runs the loop until it closes. gevent creates a hub for each thread."""
         self._was_refused_thread = False
         self._paused_at = real_time()
@@ -195,9 +199,9 @@ class Background:
         self._closing: asyncio.Task[None] | None = None
         self._carried = AbandonedWrites()
         """The abandoned writes on connections that were closed for a fork."""
-        if previous is not None and previous._process == self._process:
-            self._carried.update(previous._carried)
-            for flight, loads in zip(flights, previous._loads, strict=True):
+        if previous is not None and previous._process == self._process:  # noqa: SLF001
+            self._carried.update(previous._carried)  # noqa: SLF001
+            for flight, loads in zip(flights, previous._loads, strict=True):  # noqa: SLF001
                 flight.take_over(list(loads.values()), self._loop)
         if self._must_go_on():
             self._wake()
@@ -224,7 +228,7 @@ class Background:
         return self._running.locked() and not any(self._loads)
 
     def _has_abandoned_writes(self) -> bool:
-        router = self._client._opened
+        router = self._host.router
         return router is not None and bool(router.cleanups or router.cancelled_writes() or router.abandoned)
 
     def begin(self, call: ThreadCall[Any]) -> bool:
@@ -279,7 +283,7 @@ class Background:
 
     def _must_go_on(self) -> bool:
         """Whether there are leases of running loaders to renew, or invalidations to repeat."""
-        return any(self._loads) or bool(self._client._failed_invalidations)
+        return any(self._loads) or bool(self._failed_invalidations)
 
     def stop_soon(self) -> None:
         """Asks the background thread to stop, without waiting for it."""
@@ -306,7 +310,7 @@ class Background:
     def _begin_waiting(self) -> None:
         self._is_woken = False
         is_stopped = self._is_stopped
-        self._client._start_repeats()
+        self._host.start_repeats()
         while self._waiting:
             call = self._waiting[0]
             if self._is_cancelling:
@@ -349,18 +353,18 @@ class Background:
             return not self._loop.is_closed()
         if self._waiting or self._in_flight or self._must_go_on() or self._keeps_thread:
             return True
-        if self._client._subscriptions or self._has_abandoned_writes():
+        if self._host.subscriptions or self._has_abandoned_writes():
             return True
         return any(task.get_name() != UPKEEP for task in asyncio.all_tasks(self._loop))
 
     def _start(self, call: ThreadCall[Any]) -> asyncio.Task[Any]:
         try:
-            self._client._start_repeats()  # Its thread may have added one just now.
+            self._host.start_repeats()  # Its thread may have added one just now.
             if self._carried:
                 self._carried.expire(self._loop.time())
             for abandoned in filter(None, (call.abandoned, self._carried)):
-                self._client._router().take_over(abandoned)
-            return self._loop.create_task(call.start(self._client), context=call.context)
+                self._host.take_over(abandoned)
+            return self._loop.create_task(call.start(self.client), context=call.context)
         except BaseException as error:
             # The caller has passed wrong arguments, or a function that is not async.
             return self._loop.create_task(_raise(error), context=call.context)
@@ -385,17 +389,17 @@ class Background:
 
     def _stand_in(self) -> None:
         """Runs the event loop for a moment in the calling thread, if it lacks a thread. Otherwise sleeps."""
-        outer = asyncio._get_running_loop()
+        outer = asyncio._get_running_loop()  # noqa: SLF001
         if not (self._was_refused_thread and self._running.acquire(False)):
             time.sleep(_POLL_SECONDS)
             return
         try:
-            asyncio._set_running_loop(None)
+            asyncio._set_running_loop(None)  # noqa: SLF001
             self._run_loop(_POLL_SECONDS)
         finally:
             self._thread_id, self._paused_at = 0, real_time()
             self._running.release()
-            asyncio._set_running_loop(outer)
+            asyncio._set_running_loop(outer)  # noqa: SLF001
 
     def _run_loop(self, seconds: float) -> None:
         if self._loop.is_closed():
@@ -416,12 +420,12 @@ class Background:
             wait.cancel()
         if self._in_flight:
             await asyncio.wait(self._in_flight)
-        async with self._client._failed_invalidations.paused(self._client.timeout):
-            if (router := self._client._opened) is not None:
+        async with self._failed_invalidations.paused(self.client.timeout):
+            if (router := self._host.router) is not None:
                 router.abandoned.update(self._carried)
                 self._carried = router.abandoned  # Closing adds the writes that are still in flight.
-            await self._client.close()
+            await self.client.close()
         if others := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in others:
                 task.cancel()
-            await asyncio.wait(others, timeout=self._client.timeout)
+            await asyncio.wait(others, timeout=self.client.timeout)

@@ -15,24 +15,27 @@ from weakref import finalize, ref
 
 from cacheservice.client.batching.batch import LeasedRead, Operation
 from cacheservice.client.batching.operations import MAX_ON_STREAM, Get
-from cacheservice.client.client import Client, Routing, with_members
+from cacheservice.client.client import Client, ClientHost, Routing, with_members
 from cacheservice.client.collections.collection import Member
-from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, Default, ReadPreference, parts
+from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, Commands, Default, ReadPreference, parts
 from cacheservice.client.export import ALL_KEYS, Partition, SyncExport, export_request
+from cacheservice.client.host import Pop
+from cacheservice.client.invalidations import FailedInvalidations
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
 from cacheservice.client.loading.load import ENCLOSING, CachingOptions, enclosing_loads
 from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, load_options
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
 from cacheservice.client.locks import DEFAULT_TTL_SECONDS
-from cacheservice.client.near_cache.store import NearCache, cached_prefixes
+from cacheservice.client.near_cache.store import NearCache
 from cacheservice.client.scan import SyncScan
 from cacheservice.client.sync import forking
 from cacheservice.client.sync import read_through as sync_read_through
 from cacheservice.client.sync.background import AwaitedCall, Background, Interrupted, ThreadCall
-from cacheservice.client.sync.collections import BlockingCollections
 from cacheservice.client.sync.commands import BlockingCommands
 from cacheservice.client.sync.generated import (
+    SyncCollectionHost,
+    SyncCommands,
     SyncHash,
     SyncSortedSet,
     SyncUnsortedSet,
@@ -41,8 +44,10 @@ from cacheservice.client.sync.generated import (
 from cacheservice.client.sync.leased_reads import LeasedReads
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.nodes import run_to_completion
+from cacheservice.client.sync.session import Call
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
+from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import Duration, checked_texts, checked_wait
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.client.values.functions import WrongFunction, call_sync
@@ -63,7 +68,7 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
-class SyncClient(BlockingCollections[Value]):
+class SyncClient(SyncCommands[Value]):
     """Blocking client of a cache cluster. It has the options and methods of Client, without await.
 
         with SyncClient("localhost:7700") as cache:
@@ -110,22 +115,24 @@ class SyncClient(BlockingCollections[Value]):
             telemetry=telemetry,
             tls=tls,
         )
-        self._commands: BlockingCommands[Value] = BlockingCommands(self._new_client())
-        self._values = self._commands._values
+        template: ClientHost[Value] = ClientHost(self._new_client())
+        self.target = template.nodes.targets[0]
+        self._values, self._nearest = template.values, template.options.nearest
+        self._telemetry = ClientTelemetry(self.target)
+        self._failed_invalidations = FailedInvalidations()
+        self._commands: BlockingCommands[Value] = BlockingCommands(
+            template, self._telemetry, self._failed_invalidations
+        )
+        self._sessions = self._commands.sessions
         finalize(self, self._commands.close)
         self._parent: SyncClient[Any] | None = None
         """The client of which this is a view. The reference keeps its background thread alive."""
-        self.target = self._commands.nodes.targets[0]
-        self._cached_prefixes = cached_prefixes(near_cache)
+        self._cached_prefixes = template.cached_prefixes
         self._unsaved: UnsavedValues[SyncWriteBehind] = UnsavedValues()
         self._background: Background | None = None
         self._finalizer: finalize[..., SyncClient[Value]] | None = None
         """Ends the background thread if no caller refers to this client any more."""
-        self._telemetry = self._commands._telemetry
         self._has_near_cache = near_cache is not None
-        self._nearest = self._commands._nearest
-        self._sessions = self._commands._sessions
-        self._failed_invalidations = self._commands._failed_invalidations
 
     def __reduce__(self) -> tuple[Callable[[], SyncClient[Value]], tuple[()]]:
         """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
@@ -171,13 +178,13 @@ class SyncClient(BlockingCollections[Value]):
             return self
         view = object.__new__(type(self))
         view.__dict__, view._values, view._parent = self.__dict__, values, self._parent or self
-        view._commands = self._commands._view(values)
+        view._commands = self._commands.view(values)
         return view
 
     def _in_view(self, work: Callable[[Client[Value]], T]) -> Callable[[Client[Any]], T]:
         """Wraps `work` so that it receives the background thread's Client with this view's codec."""
         values = self._values
-        return lambda cache: work(cache._view(values))
+        return lambda cache: work(ClientHost(cache).view(values))
 
     @overload
     def get(self, key: str, *, read_preference: ReadPreference | None = None) -> Value | None: ...
@@ -303,7 +310,7 @@ class SyncClient(BlockingCollections[Value]):
             def read(key: str, tags: tuple[str, ...], call: Callable[[], Any]) -> Any:
                 load = partial(call_sync, call)
                 tagged = replace(options, tags=tags) if tags else options
-                return view()._load_one(checked_key(key), load, tagged, seconds)
+                return view()._load_one(checked_key(key), load, tagged, seconds)  # noqa: SLF001
 
             return cached(function, key, tags, ignore, read, self.delete)
 
@@ -328,13 +335,13 @@ class SyncClient(BlockingCollections[Value]):
                 queue.flush()  # An older queued value must not reach the origin after this write.
             owned = sync_read_through.OwnedLoads()
             try:
-                load = self._run(lambda cache: owned.begin_write(cache.read_through, key, value, cache))
+                load = self._run(lambda cache: owned.begin_write(cache.read_through, key, value))
                 try:
                     call_sync(writer, key, value)
                 except BaseException:
-                    self._run(lambda cache: cache.read_through.abort_write(load, key, cache))
+                    self._run(lambda cache: cache.read_through.abort_write(load, key))
                     raise
-                self._run(lambda cache: cache.read_through.end_write(load, key, value, options, cache))
+                self._run(lambda cache: cache.read_through.end_write(load, key, value, options))
             except BaseException:
                 owned.give_up()
                 raise
@@ -351,7 +358,7 @@ class SyncClient(BlockingCollections[Value]):
         """Caches values immediately, and calls `writer` later to store them in the origin in batches."""
         access = CacheAccess(
             lambda key, value: self.acall(lambda cache: cache.set(key, value, ttl)),
-            lambda versions: self.acall(lambda cache: cache._changed(versions)),
+            lambda versions: self.acall(lambda cache: ClientHost(cache).changed(versions)),
             lambda keys: self.acall(lambda cache: cache.delete_many(keys)),
         )
         return self._unsaved.add(SyncWriteBehind(access, writer, max_pending, max_batch, wait), self._values)
@@ -382,24 +389,24 @@ class SyncClient(BlockingCollections[Value]):
 
     def sorted_set(self, key: str, member: type[Member] = str) -> SyncSortedSet[Member, Value]:  # type: ignore[assignment]
         """Returns a handle for the sorted set at `key`, whose members have the type `member`."""
-        return SyncSortedSet(self, key, member)
+        return SyncSortedSet(SyncClientHost(self), key, member)
 
     def hash(self, key: str) -> SyncHash[Value]:
         """Returns a handle for the hash (a map of named fields) at `key`, without calling a node."""
-        return SyncHash(self, key)
+        return SyncHash(SyncClientHost(self), key)
 
     def list(self, key: str) -> SyncValueList[Value]:
         """Returns a handle for the list at `key`, without calling a node."""
-        return SyncValueList(self, key)
+        return SyncValueList(SyncClientHost(self), key)
 
     def unsorted_set(self, key: str, member: type[Member] = str) -> SyncUnsortedSet[Member, Value]:  # type: ignore[assignment]
         """Returns a handle for the set at `key`, whose members have the type `member`."""
-        return SyncUnsortedSet(self, key, member)
+        return SyncUnsortedSet(SyncClientHost(self), key, member)
 
     def table(self, prefix: str, **options: Unpack[TableOptions]) -> Table:
         """Returns the entries under `prefix` as a table, without calling a node; see `Client.table`."""
         new = partial(self._new_client, codec=self._values.codec, telemetry=False)
-        nodes = background._client.nodes if (background := self._background) else self._commands.nodes
+        nodes = background.client.nodes if (background := self._background) else self._commands.nodes
         return with_members(new, nodes.members or self._commands.nodes.members).table(prefix, **options)
 
     def sql(
@@ -424,7 +431,7 @@ class SyncClient(BlockingCollections[Value]):
         on_lost: Callable[[], object] | None = None,
     ) -> SyncLock:
         """Returns a distributed lock on the key `name`, for a `with` statement; see `Client.lock`."""
-        return SyncLock(self._command, self._run, name, ttl, wait, on_lost)
+        return SyncLock(self._with_host, self._with_background_host, name, ttl, wait, on_lost)
 
     def subscribe(self, topic: str, *, timeout: Duration = None) -> SyncSubscription[Value]:
         """Subscribes to a topic; see `Client.subscribe`. `close` ends an iteration in another thread."""
@@ -482,7 +489,7 @@ class SyncClient(BlockingCollections[Value]):
             return sync_read_through.get(self._step, partial(self._plan, keys, None), loader, options, wait)
         reads, commands = LeasedReads(keys), self._commands
         try:
-            hits = reads.hits(commands._run_shielded, commands.circuit, self._values)
+            hits = reads.hits(commands.run_shielded, commands.circuit, self._values)
             if self._telemetry.is_enabled:
                 absent = sum(reads.found[key].value is None for key in hits)
                 self._telemetry.count_read_through({"hit": len(hits) - absent, "absent": absent})
@@ -543,7 +550,7 @@ class SyncClient(BlockingCollections[Value]):
 
     def _perform(self, operation: Operation) -> Any:
         if operation.size > MAX_ON_STREAM or self._telemetry.is_enabled or self._needs_background():
-            return self._command(lambda cache: cache._perform_observed(operation))
+            return self._with_host(lambda host: host.perform_observed(operation))
         return self._sessions.execute(operation)
 
     def _command(
@@ -551,6 +558,17 @@ class SyncClient(BlockingCollections[Value]):
     ) -> T:
         """Runs a coroutine that awaits nothing but the methods of Commands, normally in this thread."""
         return self._run(work) if self._needs_background() else run_to_completion(work(self._commands))
+
+    def _with_host(
+        self, work: Callable[[ClientHost[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
+    ) -> T:
+        """Like `_command`, for the work of a part."""
+        if self._needs_background():
+            return self._with_background_host(work)
+        return run_to_completion(work(self._commands))
+
+    def _with_background_host(self, work: Callable[[ClientHost[Value]], Coroutine[Any, Any, T]]) -> T:
+        return self._run(lambda cache: work(ClientHost(cache)))
 
     def _invalidate(
         self, work: Callable[[Client[Value] | BlockingCommands[Value]], Coroutine[Any, Any, T]]
@@ -591,8 +609,7 @@ class SyncClient(BlockingCollections[Value]):
                 # The coordinator that has failed may be the only target.
                 client = with_members(self._new_client, self._commands.nodes.members if failed else None)
                 client.loads.circuit = client.collection_loads.circuit = self._commands.circuit
-                client._failed_invalidations = failed
-                background = Background(client, background)
+                background = Background(client, failed, background)
                 # In this order: a signal handler may fork the process between any two lines.
                 forking.opened(background)
                 self._background = background
@@ -602,5 +619,60 @@ class SyncClient(BlockingCollections[Value]):
                 self._finalizer.atexit = False
                 # Not a WeakMethod, whose callback can print an error while the interpreter exits.
                 owner = ref(self._parent or self)
-                background.reconnect = lambda: None if (client := owner()) is None else client._connect()
+                background.reconnect = lambda: None if (client := owner()) is None else client._connect()  # noqa: SLF001
             return background
+
+
+# ruff: disable[SLF001]
+class SyncClientHost(SyncCollectionHost[Value]):
+    """What collections and the adapters may ask of a SyncClient or a view."""
+
+    def __init__(self, client: SyncClient[Value]) -> None:
+        self._client = client
+        self.values, self.cached_prefixes = client._values, client._cached_prefixes
+        self.perform = client._perform
+
+    def command(self, work: Callable[[Commands[Value]], Coroutine[Any, Any, T]]) -> T:
+        """Runs a coroutine that awaits nothing but the methods of Commands, normally in this thread."""
+        return self._client._command(work)
+
+    def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
+        return self._client.get_many(keys)
+
+    def pop(self, pop: Pop) -> Any:
+        return self._client._with_host(lambda host: host.pop(pop))
+
+    def undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
+        pop.is_undone = True
+        if isinstance(pop.response, Call):
+            run_to_completion(self._client._commands.undo_pop(pop))
+        else:
+            self._client._run(lambda cache: ClientHost(cache).undo_pop(pop, wait=wait))
+
+    def find_collection(self, read: Operation) -> Any:
+        return self._client._with_host(lambda host: host.find_collection(read))
+
+    def load_collection(
+        self,
+        key: str,
+        loader: Callable[[str], Any],
+        encode: Callable[[Any], bytes | None],
+        options: CachingOptions,
+        wait: float | None,
+    ) -> bytes | None:
+        def load(_: object) -> dict[str, bytes | None]:
+            return {key: encode(call_sync(loader, key))}
+
+        def begin(owned: sync_read_through.OwnedLoads) -> LoadPlan:
+            return self._collection_step(lambda steps: owned.begin(steps, [key]))
+
+        loaded: bytes | None = sync_read_through.get(self._collection_step, begin, load, options, wait)[key]
+        return loaded
+
+    def _collection_step(
+        self, step: Callable[[ReadThrough], Coroutine[Any, Any, T]], *, is_wait: bool = False
+    ) -> T:
+        return self._client._run(lambda cache: step(ClientHost(cache).collection_loading()), is_wait=is_wait)
+
+
+# ruff: enable[SLF001]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 from weakref import WeakSet
 
 from cacheservice.client.batching.abandoned import AbandonedCall
@@ -18,12 +18,13 @@ from cacheservice.client.batching.batch import (
 from cacheservice.client.batching.hot_keys import KnownHotKeys
 from cacheservice.client.batching.operations import Get, RpcOperation
 from cacheservice.client.batching.router import Router, deadlines_for
-from cacheservice.client.client import Client
+from cacheservice.client.client import ClientHost
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.client.collections.collection import Pop, name_of
+from cacheservice.client.collections.collection import name_of
 from cacheservice.client.collections.list import Pops
 from cacheservice.client.commands import Commands
+from cacheservice.client.host import Pop
 from cacheservice.client.invalidations import FailedInvalidations
 from cacheservice.client.loading.backend import guarded
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
@@ -33,8 +34,9 @@ from cacheservice.client.sync.session import Call, call_of
 from cacheservice.client.sync.sessions import Sessions
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.codecs import Value
+from cacheservice.client.values.values import Values
 from cacheservice.rpc.channel import CallFailed, real_time
-from cacheservice.telemetry.otel import sdk, traceparent_of_call
+from cacheservice.telemetry.otel import Telemetry, sdk, traceparent_of_call
 
 T = TypeVar("T")
 
@@ -44,20 +46,26 @@ _instances: WeakSet[BlockingRouter] = WeakSet()
 class BlockingRouter:
     """A Router's operations for any thread, with the options of `template`."""
 
-    def __init__(self, template: Client[Any], telemetry: ClientTelemetry) -> None:
-        targets, zone, _, _, expand_values = template._options
-        self._timeout = timeout = template.timeout
-        self._nearest = template._nearest
-        traceparent = traceparent_of_call if template._has_telemetry else str
+    def __init__(self, template: ClientHost[Any], telemetry: ClientTelemetry) -> None:
+        options = template.options
+        self._timeout = timeout = options.timeout
+        self._nearest = options.nearest
+        traceparent = traceparent_of_call if options.has_telemetry else str
         self.nodes = nodes = BlockingNodes(
-            targets, timeout, template.nodes.certificates, traceparent, decompresses=expand_values
+            options.targets,
+            timeout,
+            template.nodes.certificates,
+            traceparent,
+            decompresses=options.expand_values,
         )
-        options = {"nearest": template._nearest, "hedges": template._hedges}
+        reads = {"nearest": options.nearest, "hedges": options.hedges}
 
         def new_router(driver: BlockingDriver) -> Router:
-            return Router(nodes, driver, timeout, KnownHotKeys(), LeasedReadBatch, None, **options)
+            return Router(nodes, driver, timeout, KnownHotKeys(), LeasedReadBatch, None, **reads)
 
-        self.sessions = Sessions(nodes, new_router, timeout, telemetry, zone if template._is_direct else None)
+        self.sessions = Sessions(
+            nodes, new_router, timeout, telemetry, options.zone if options.is_direct else None
+        )
         _instances.add(self)
 
     def deadlines(self) -> Deadlines:
@@ -85,23 +93,36 @@ class BlockingRouter:
 
 
 class BlockingCommands(Commands[Value]):
-    """The commands of a SyncClient, with the options of `template`. Thread-safe."""
+    """The commands and the KeyHost of a SyncClient, with the options of `template`. Thread-safe."""
 
     nodes: BlockingNodes
     _opened: BlockingRouter
 
-    def __init__(self, template: Client[Value]) -> None:
-        self._values, self._timeout, self._nearest = template._values, template.timeout, template._nearest
-        self._telemetry = ClientTelemetry(template.nodes.targets[0])
+    def __init__(
+        self, template: ClientHost[Value], telemetry: ClientTelemetry, failed: FailedInvalidations
+    ) -> None:
+        self._values, self._timeout, self._nearest = (
+            template.values,
+            template.timeout,
+            template.options.nearest,
+        )
+        self._telemetry = telemetry
         self._opened = BlockingRouter(template, self._telemetry)
-        self._sessions = sessions = self._opened.sessions
+        self.sessions = sessions = self._opened.sessions
         self.nodes, self.close, self.abandoned = self._opened.nodes, sessions.close, sessions.abandoned
+        self.execute, self.change, self.perform_observed = self._execute, self._change, self._perform_observed
         self._near = None
         self._pops = Pops(self._push_back)
-        self._failed_invalidations = FailedInvalidations()
+        self._failed_invalidations = failed
         self.circuit = CacheBreaker()
-        if template._has_telemetry:
-            sdk.observe(self, lambda commands, instruments: commands._telemetry.enable(instruments))
+        if template.options.has_telemetry:
+            sdk.observe(self, BlockingCommands._start_telemetry)
+
+    def _start_telemetry(self, instruments: Telemetry) -> None:
+        self._telemetry.enable(instruments)
+
+    def view(self, values: Values[Any]) -> Self:
+        return self._view(values)
 
     @property
     def placement(self) -> Placement | None:
@@ -112,7 +133,7 @@ class BlockingCommands(Commands[Value]):
 
     def _inspect(self, look: Callable[[Router], T]) -> T:
         call = Call(look)
-        self._sessions.current().run(call)
+        self.sessions.current().run(call)
         found: T = call.future.result()
         return found
 
@@ -120,11 +141,11 @@ class BlockingCommands(Commands[Value]):
         self._inspect(lambda router: router.barrier(deadline))  # The session waits for a call's future.
 
     async def _call(self, rpc: Callable[[NodeStubs, float], Awaitable[T]], **options: Any) -> T:
-        self._sessions.detect_fork()
+        self.sessions.detect_fork()
         began = real_time() + options.get("extra_seconds", 0)
         response = await super()._call(rpc, **options)
         if began >= self.nodes.refresh_at:
-            self._sessions.refresh_topology(began)
+            self.sessions.refresh_topology(began)
         return response
 
     async def _attempt(
@@ -143,16 +164,16 @@ class BlockingCommands(Commands[Value]):
         self.nodes.last_responder = node.address
         return result
 
-    async def _pop(self, pop: Pop) -> Any:
+    async def pop(self, pop: Pop) -> Any:
         pop.response = call_of(
             RpcOperation(NonIdempotentBatch, pop.request.key, pop.request), is_shielded=True
         )
         with self._telemetry.span(name_of(pop.request)):
-            return self._run_shielded(pop.response)
+            return self.run_shielded(pop.response)
 
-    def _run_shielded(self, call: Call) -> Any:
+    def run_shielded(self, call: Call) -> Any:
         """Runs a call whose effect its owner undoes if an exception keeps the result from it."""
-        return self._sessions.run(call)
+        return self.sessions.run(call)
 
     async def undo_pop(self, pop: Pop) -> None:
         """Waits for the pop's response, and pushes its elements back."""
@@ -161,7 +182,7 @@ class BlockingCommands(Commands[Value]):
             call.session.run(call)
             await self._pops.push_back(pop, call.future)
 
-    async def _find_collection(self, read: Operation) -> Any:
+    async def find_collection(self, read: Operation) -> Any:
         return None if self.circuit.is_open else await guarded(self.circuit, self._perform, read)
 
 

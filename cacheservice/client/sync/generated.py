@@ -33,7 +33,6 @@ from cacheservice.client.collections.collection import (
     Member,
     Members,
     MembersWrite,
-    Pop,
     Popped,
     WriteOptions,
     _load_options,
@@ -48,7 +47,7 @@ from cacheservice.client.collections.collection import (
 from cacheservice.client.collections.hash import _ANY_NAME
 from cacheservice.client.collections.sorted_set import _MAX_RANKS, _RULES, OnlyIf, _between
 from cacheservice.client.commands import Commands, ReadPreference, T
-from cacheservice.client.loading.load import CachingOptions
+from cacheservice.client.host import Pop
 from cacheservice.client.values.arguments import (
     Duration,
     check_iterable,
@@ -273,39 +272,41 @@ class SyncCommands(ABC, Generic[Value]):
         return self._command(lambda cache: cache.publish(topic, value))
 
 
-class SyncCollectionCalls(Protocol[Value]):
-    """The part of a client that collections use."""
+class SyncCollectionHost(Protocol[Value]):
+    """What collections may ask. `make sync-client` derives the blocking twin."""
 
-    _values: Values[Value]
-    _cached_prefixes: tuple[str, ...]
+    values: Values[Value]
+    "Encodes and decodes with the codec of the client or view."
+    cached_prefixes: tuple[str, ...]
     "The key prefixes that the near cache covers."
+    perform: Callable[[Operation], Any]
+    "Returns the result of an application's operation on a key, with its span and the near cache."
 
-    def _perform(self, operation: Operation) -> Any: ...
+    def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
+        """Is the client's `get_many`."""
 
-    def _pop(self, pop: Pop) -> Any:
+    def pop(self, pop: Pop) -> Any:
         """Sends the request of a list pop, so that it can be undone. Returns the response."""
 
-    def _undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
+    def undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         """Pushes popped elements back onto their list; in the background, unless `wait` is true."""
 
-    def _find_collection(self, read: Operation) -> Any:
+    def find_collection(self, read: Operation) -> Any:
         """Reads a collection before a possible load. Returns None if the cache is unreachable."""
 
-    def _load_collection(
+    def load_collection(
         self,
         key: str,
         loader: Callable[[str], Any],
         encode: Callable[[Any], bytes | None],
-        options: CachingOptions,
+        options: Any,
         wait: float | None,
     ) -> bytes | None:
-        """Loads a missing collection once across all processes.
+        """Loads a missing collection once across all processes, and caches it with these CachingOptions.
 
         Returns the result of `encode`, None for an empty collection, or EXISTS if another process has loaded
         it.
         """
-
-    def get_many(self, keys: Iterable[str]) -> dict[str, Value]: ...
 
 
 class SyncCollection(Generic[Value]):
@@ -313,17 +314,17 @@ class SyncCollection(Generic[Value]):
 
     __slots__ = ("_client", "key")
 
-    def __init__(self, client: SyncCollectionCalls[Value], key: str) -> None:
+    def __init__(self, client: SyncCollectionHost[Value], key: str) -> None:
         self._client = client
         self.key = checked_key(key)
 
     def _read(self, request: Any) -> Any:
-        return self._client._perform(RpcOperation(LookupBatch, self.key, request))
+        return self._client.perform(RpcOperation(LookupBatch, self.key, request))
 
     def _write(self, request: Any, options: WriteOptions) -> Any:
         if options:
             apply_write_options(request.terms, **options)
-        return self._client._perform(RpcOperation(NonIdempotentBatch, self.key, request))
+        return self._client.perform(RpcOperation(NonIdempotentBatch, self.key, request))
 
     def _read_or_load(
         self,
@@ -336,7 +337,7 @@ class SyncCollection(Generic[Value]):
 
         `write` builds that request from the loader's result and a description of it for error messages.
         """
-        found = self._client._find_collection(RpcOperation(LookupBatch, self.key, request))
+        found = self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
         if found is not None and found.size:
             return found
 
@@ -344,7 +345,7 @@ class SyncCollection(Generic[Value]):
             return operation_of(write(contents, _LOADED)).SerializeToString() if contents else None
 
         caching, wait = _load_options(**options)
-        loaded = self._client._load_collection(self.key, loader, encode, caching, wait)
+        loaded = self._client.load_collection(self.key, loader, encode, caching, wait)
         if loaded == EXISTS:
             return self._read(request)
         return write({}, _LOADED) if loaded is None else request_in(KeyOperation.FromString(loaded))
@@ -367,7 +368,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
 
     __slots__ = ("_members",)
 
-    def __init__(self, client: SyncCollectionCalls[Value], key: str, member: type[Member]) -> None:
+    def __init__(self, client: SyncCollectionHost[Value], key: str, member: type[Member]) -> None:
         super().__init__(client, key)
         self._members = Members(key, member)
 
@@ -478,7 +479,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         But if the near cache keeps this key, the members come from there, and the values from `get_many`.
         """
         request = self._ranks(first, checked_count(count), highest_first)
-        if self.key.startswith(self._client._cached_prefixes):
+        if self.key.startswith(self._client.cached_prefixes):
             return self._near_cached_entries(request, checked_text("prefix", prefix))
         request.values_under = checked_text("prefix", prefix)
         request.without_scores = True
@@ -486,7 +487,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         texts = found.members[:]
         failed = {error.index: prefix + texts[error.index] for error in found.errors[:]}
         missing = {*found.missing[:], *failed}
-        values: list[Value | None] = self._client._values.read_all(texts, found.values[:], missing)
+        values: list[Value | None] = self._client.values.read_all(texts, found.values[:], missing)
         if failed:
             again = self._client.get_many(failed.values())
             for row, key in failed.items():
@@ -610,7 +611,7 @@ class SyncHash(SyncCollection[Value]):
     def get(self, name: str) -> Value | None:
         """Returns the value of a field, or None."""
         fields = self._get((checked_text("name", name),)).fields
-        return self._client._values.read(name, fields[0].value, None) if fields else None
+        return self._client.values.read(name, fields[0].value, None) if fields else None
 
     def get_many(self, names: Iterable[str]) -> dict[str, Value]:
         """Returns the values of the given fields that exist."""
@@ -659,7 +660,7 @@ class SyncHash(SyncCollection[Value]):
     def _set_request(self, fields: Mapping[str, Value], argument: str = "fields") -> pb.HashSetRequest:
         check_mapping(argument, fields, "names to values")
         request = pb.HashSetRequest(key=self.key)
-        add, encode = (request.fields.add, self._client._values.encode)
+        add, encode = (request.fields.add, self._client.values.encode)
         for name, value in fields.items():
             field = add()
             field.name, field.value = (checked_text("name", name), encode(self.key, value))
@@ -669,11 +670,11 @@ class SyncHash(SyncCollection[Value]):
         return self._read(pb.HashGetRequest(key=self.key, names=names))
 
     def _all_fields(self, found: Any) -> dict[str, Value]:
-        decode = self._client._values.decode
+        decode = self._client.values.decode
         return {field.name: decode(self.key, field.value) for field in found.fields[:]}
 
     def _fields(self, found: Any) -> dict[str, Value]:
-        return self._client._values.read_many({field.name: field.value for field in found.fields[:]})
+        return self._client.values.read_many({field.name: field.value for field in found.fields[:]})
 
 
 class SyncValueList(SyncCollection[Value]):
@@ -719,7 +720,7 @@ class SyncValueList(SyncCollection[Value]):
             apply_write_options(request.terms, **options)
         pop = Pop(request)
         try:
-            response = self._client._pop(pop)
+            response = self._client.pop(pop)
             if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
                 raise OutcomeUnknown(
                     f"elements of {format_key(self.key)} were removed, but the response was lost"
@@ -728,7 +729,7 @@ class SyncValueList(SyncCollection[Value]):
         except (CacheServiceError, GeneratorExit):
             raise
         except BaseException:
-            self._client._undo_pop(pop)
+            self._client.undo_pop(pop)
             raise
 
     def range(self, first: int = 0, count: int | None = None) -> list[Value]:
@@ -760,7 +761,7 @@ class SyncValueList(SyncCollection[Value]):
 
     def _push_request(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
         check_iterable(name, elements, "values")
-        encode = self._client._values.encode
+        encode = self._client.values.encode
         return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
 
     def _positions(self, first: int, count: int | None) -> pb.ListRangeRequest:
@@ -776,7 +777,7 @@ class SyncValueList(SyncCollection[Value]):
         elements = found.elements[:]
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
-        decode = self._client._values.decode
+        decode = self._client.values.decode
         return [decode(self.key, data) for data in elements]
 
     def _decode_popped(self, pop: Pop, encoded: Sequence[bytes]) -> list[Value]:
@@ -784,7 +785,7 @@ class SyncValueList(SyncCollection[Value]):
         errors: dict[int, UndecodableValue] = {}
         for position, data in enumerate(encoded):
             try:
-                elements.append(self._client._values.decode(self.key, data))
+                elements.append(self._client.values.decode(self.key, data))
             except UndecodableValue as error:
                 errors[position] = error
         if not errors:
@@ -797,7 +798,7 @@ class SyncValueList(SyncCollection[Value]):
         failure.undecodable = tuple(encoded[position] for position in errors)
         others = replace(pop, excluded=frozenset(errors))
         pop.excluded = frozenset(range(len(encoded))) - others.excluded
-        self._client._undo_pop(others, wait=True)
+        self._client.undo_pop(others, wait=True)
         raise failure from first.__cause__
 
 
@@ -813,7 +814,7 @@ class SyncUnsortedSet(SyncCollection[Value], Generic[Member, Value]):
 
     __slots__ = ("_members",)
 
-    def __init__(self, client: SyncCollectionCalls[Value], key: str, member: type[Member]) -> None:
+    def __init__(self, client: SyncCollectionHost[Value], key: str, member: type[Member]) -> None:
         super().__init__(client, key)
         self._members = Members(key, member)
 

@@ -32,7 +32,7 @@ class SyncLock(BaseLock):
         wait: Duration,
         on_lost: Callable[[], object] | None,
     ) -> None:
-        """Both functions run a coroutine with a client. Renewals need the timers of an event loop."""
+        """Both functions run a coroutine with a KeyHost. Renewals need the timers of an event loop."""
         super().__init__(name, ttl, wait, on_lost)
         self._run = run
         self._run_in_background = run_in_background
@@ -95,6 +95,7 @@ class SyncLock(BaseLock):
             self._run(claim.release)
         return not claim.is_lost
 
+    # ruff: disable[SLF001]
     @staticmethod
     def _renew(reference: Callable[[], SyncLock | None], claim: Claim, released: threading.Event) -> None:
         while not released.wait(claim.renewal_pause()):
@@ -108,3 +109,5 @@ class SyncLock(BaseLock):
                 if not released.is_set():
                     lock._run_in_background(claim.renew)
             del lock
+
+    # ruff: enable[SLF001]

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading.load import CachingOptions, Load, running_loads
-from cacheservice.client.loading.read_through import Deleter, LoadPlan, ReadThrough
+from cacheservice.client.loading.read_through import LoadPlan, ReadThrough
 
 
 class Run(Protocol):
@@ -47,8 +47,8 @@ class OwnedLoads:
         self._add(inherited)
         return inherited
 
-    async def begin_write(self, steps: ReadThrough, key: str, value: Any, cache: Deleter) -> Load | None:
-        load = await steps.begin_write(key, value, cache)
+    async def begin_write(self, steps: ReadThrough, key: str, value: Any) -> Load | None:
+        load = await steps.begin_write(key, value)
         self._add([] if load is None else [load])
         return load
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from cacheservice import Client, SyncClient
+from cacheservice.client.client import ClientHost
 from cacheservice.client.sync import forking
 from cacheservice.errors import CacheServiceError, NotReady
 from cacheservice.testing import LocalCluster, wait_until
@@ -52,7 +53,7 @@ async def test_equal_invalidations_share_repeats_and_locks_are_renewed_meanwhile
         await lock.acquire()
         await asyncio.gather(*(cache.invalidate_tag("t") for _ in range(20)), return_exceptions=True)
         assert lock._claim is not None
-        await lock._claim.renew(cache)
+        await lock._claim.renew(ClientHost(cache))
         assert (await cache.lookup("lock")).version > lock.token
         node.error = None
         assert await lock.release()

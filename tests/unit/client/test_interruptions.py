@@ -35,7 +35,7 @@ def interrupted(*, after_the_answer: bool) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ThreadCall, "result", interrupting(ThreadCall.result))
-        patch.setattr(BlockingCommands, "_run_shielded", interrupting(BlockingCommands._run_shielded))
+        patch.setattr(BlockingCommands, "run_shielded", interrupting(BlockingCommands.run_shielded))
         with pytest.raises(Alarm):
             yield
 

@@ -7,11 +7,12 @@ import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from cacheservice.client import Client, JsonCodec, Lock, SetResult, SyncClient, SyncLock, locks
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.errors import DeadlineExceeded, InvalidArgument, LockBusy, LockLost, OutcomeUnknown
 from cacheservice.node.operations import Delete, DeleteOutcome, Get, Operation
 from cacheservice.node.shard import writing
@@ -20,7 +21,6 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.server.codecs import decode
 from cacheservice.store import Store
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import cache_pb2 as pb
 from tests.simulation.virtual_time import LoopClock, run
 
 TTL = 3
@@ -37,7 +37,7 @@ class Network:
         self.lost = asyncio.Event()
 
     def lock(self, wait: float | None = 0, ttl: float = TTL) -> Lock:
-        return Lock(self, "a", ttl, wait, self.lost.set)
+        return Lock(cast(Any, self), "a", ttl, wait, self.lost.set)
 
     async def _call(self, operation: Operation) -> Any:
         await asyncio.sleep(self.delay())
@@ -47,18 +47,17 @@ class Network:
             raise fault("no response")
         return result
 
-    async def _set(self, request: pb.SetRequest, size: int, *, is_renewal: bool) -> SetResult:
-        result = await self._call(decode.set_(request, decode.Bounds(size, 1)))
+    async def change(self, operation: RpcOperation) -> SetResult:
+        result = await self._call(decode.set_(operation.request, decode.Bounds(operation.size, 1)))
         return SetResult(result.stored, result.version, 1)
 
-    async def _version_with(self, key: str, value: bytes) -> int:
-        found = await self._call(Get(key))
-        return int(found.version) if found.value == value else 0
+    async def execute(self, operation: RpcOperation) -> Any:
+        return await self._call(Get(operation.key))
 
     async def delete(self, key: str, *, if_version: int | None = None) -> bool:
         return (await self._call(Delete(key, if_version or 0))).outcome is DeleteOutcome.DELETED
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return asyncio.create_task(work)
 
 

@@ -15,6 +15,7 @@ from google.rpc.code_pb2 import DEADLINE_EXCEEDED, UNAVAILABLE
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.abandoned import AbandonedCall
 from cacheservice.client.batching.operations import MAX_ON_STREAM
+from cacheservice.client.client import ClientHost
 from cacheservice.errors import DeadlineExceeded, Unavailable, WrongKind
 from cacheservice.node.shard.completions import PINNED_MS
 from cacheservice.rpc.channel import CallFailed, Channel, node_connector
@@ -228,7 +229,7 @@ async def test_a_lock_is_renewed_while_writes_are_held_back(stack: AsyncExitStac
         response = asyncio.get_running_loop().create_future()
         cache._router().abandon_call(AbandonedCall(inf, response))
         assert lock._claim is not None
-        await lock._claim.renew(cache)
+        await lock._claim.renew(ClientHost(cache))
         response.set_result(None)
         assert (await cache.lookup("lock")).version > lock.token
 

@@ -349,7 +349,7 @@ async def test_threads_have_it_too(cluster: Cluster) -> None:
                 assert cache.get("a") == b"v"
                 background = cache._background
                 assert background is not None
-                if copies_of(background._client).get("a") == b"v":
+                if copies_of(background.client).get("a") == b"v":
                     break
 
     async with asyncio.timeout(DEADLINE_SECONDS):
