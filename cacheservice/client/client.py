@@ -583,7 +583,10 @@ class Client(Commands[Value]):
         Concurrent `get_or_load` calls for the key wait for it. If another caller writes or invalidates the
         key at the same time, the key is removed from the cache instead, because the order of the two writes
         is unknown. Raises the writer's exceptions. If the old value cannot be removed from the cache, raises
-        that error without calling the writer. If cancelled after that, removes the key before later writes.
+        that error without calling the writer.
+
+        If cancelled, removes the key once the writer has ended, because the origin may have committed until
+        then. That may remove a value written in the meantime, but none written after this call has ended.
         """
         with self._telemetry.parent_span("write_through"), self._cancellable:
             options = load_options(ttl, stale, stale_if_error, 0, tags)
