@@ -312,4 +312,6 @@ def _bytes_in(changes: Sequence[Change]) -> int:
     size = 0
     for change in changes:
         size += change.size + len(change.completions)
+        if change.patch is not None:
+            size += change.patch.size
     return size
