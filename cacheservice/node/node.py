@@ -104,6 +104,7 @@ class Node:
         self.agreement = agreement = Agreement(
             process, storage, shard, clock, peers, transport, ownership, self, timeout_ms
         )
+        agreement.on_heartbeat = self._update_drained
 
         self.replicator = replicator = Replicator(shard, clock, transport, ownership, agreement, timeout_ms)
         self.hinted_handoff = HintedHandoff(node_id, shard, transport, ownership, replicator)
@@ -252,7 +253,7 @@ class Node:
 
     def left_behind(self) -> int:
         """Returns the number of entries that are not handed over yet, or that no node can take."""
-        if not self.ring.members or self.agreement.waits_to_leave():
+        if self.peers.are_all_stopping() or self.agreement.waits_to_leave():
             return len(self.shard.store)
         return self.handoff.left_behind()
 
@@ -378,7 +379,7 @@ class Node:
             self._on_balanced()
 
     def _update_drained(self) -> None:
-        if self.ring.members and self.node_id in self.ownership.configuration.records:
+        if self.node_id in self.ownership.configuration.records and not self.peers.are_all_stopping():
             self._drained.clear()
         else:
             self._drained.set()

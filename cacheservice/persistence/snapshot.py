@@ -100,12 +100,14 @@ class ClusterStop:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._stopping = node.ownership.configuration
-        self.is_final = not node.ring.members
+        self.is_final = node.peers.are_all_stopping()
         self.observe(node.agreement.vote.accepted)
 
     def observe(self, configuration: Configuration) -> bool:
         """Updates and returns `is_final`. Stopping nodes may still vote, but a new member may take writes."""
-        self.is_final &= not self._node.ring.members and self._stopping.keeps_members_of(configuration)
+        self.is_final &= self._node.peers.are_all_stopping() and self._stopping.keeps_members_of(
+            configuration
+        )
         return self.is_final
 
 

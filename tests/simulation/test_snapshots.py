@@ -33,12 +33,21 @@ async def pass_time(seconds: float) -> None:
     await asyncio.sleep(15)
 
 
-def simulate(seed: int, count: int, story: Callable[[World], Awaitable[None]], workers: int = 1) -> None:
+def simulate(
+    seed: int,
+    count: int,
+    story: Callable[[World], Awaitable[None]],
+    workers: int = 1,
+    *,
+    has_disks: bool = True,
+) -> None:
     """With odd seeds, the nodes compress."""
 
     async def once() -> None:
         namespaces = Namespaces(NamespacePolicy(is_compressed=bool(seed % 2)))
-        world = World(seed, count, max_skew_ms=500, namespaces=namespaces, workers=workers, has_disks=True)
+        world = World(
+            seed, count, max_skew_ms=500, namespaces=namespaces, workers=workers, has_disks=has_disks
+        )
         await world.until_whole(20)
         try:
             await story(world)

@@ -116,6 +116,8 @@ class Agreement:
         self.disk = process if storage is None else storage.disk
         self.on_vote: Callable[[], None] = lambda: None
         """Called when the result of `has_gone_on_without` may have changed."""
+        self.on_heartbeat: Callable[[], None] = lambda: None
+        """Called every HEARTBEAT_MS, for what depends on `unreachable` and the lifelines."""
         self.missing_seeds: Callable[[Collection[str], bool], Awaitable[list[str]]] = _no_seeds
         """Returns the seeds that are none of the given nodes; those with closed ports only if asked to."""
         self.silent_seeds: list[str] = []
@@ -168,7 +170,7 @@ class Agreement:
         self._stalled_until = -_INFINITE_MS
         self._round_trip_ms = 0
         """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
-        self._lifelines: dict[tuple[str, int], Lifeline] = {}
+        self._lifelines = peers.lifelines
         self._has_retired = False
         self._clients_seen: tuple[int, int] | None = None
         """When clients first and last reached this node since it began to wait for silent voters."""
@@ -259,7 +261,7 @@ class Agreement:
         is_current = term == accepted.term == self._ownership.term and self._ownership.joined
         if not (is_current and (promised == term or sender in self._participants)):
             raise NotReady("the cluster's configuration has changed")
-        if not self._peers.view.ring.members:
+        if self._peers.are_all_stopping():
             raise NotReady("all nodes are stopping")  # This node's final snapshot may have begun.
 
     async def handle(self, sender: str, message: Message) -> Status:
@@ -430,6 +432,7 @@ class Agreement:
         self._note_majority()
         self._note_clients(now)
         self._judge_work(now)
+        self.on_heartbeat()
         known, members = self._known_nodes(), self._ownership.configuration.members
         for node_id in self.unreachable.keys() - known:
             del self.unreachable[node_id]
@@ -670,7 +673,7 @@ class Agreement:
                 and self._clock.now_ms() < self._promised_at + steps * self._step_timeout_ms()
             )
             # While all nodes stop, the slowest would exclude the others, and so outdate their snapshots.
-            if self._takes_part() and self._peers.view.ring.members and not is_others_turn:
+            if self._takes_part() and not (self._peers.are_all_stopping() or is_others_turn):
                 await self._review()
 
     def _own_bits(self) -> int:

@@ -295,8 +295,8 @@ class Ownership:
         return self._clock.now_ms() < self.read_lease_until
 
     def is_cluster_stopping(self) -> bool:
-        """Whether all nodes that this one knows of have left the ring."""
-        return self.joined > 0 and not self._peers.view.ring.members
+        """Whether all nodes that this one knows of have left the ring, or have stopped."""
+        return self.joined > 0 and self._peers.are_all_stopping()
 
     def may_serve(self, keys: Collection[str]) -> bool:
         """Whether this node is the primary of all the keys, and has a read lease. Calls `drop_stale`."""
@@ -341,7 +341,7 @@ class Ownership:
 
     def refusal(self) -> CacheServiceError | None:
         """Returns the reason why this node refuses all writes, or None."""
-        if not self._peers.view.ring.members:
+        if self._peers.are_all_stopping():
             return NoOwnerReachable("all nodes are stopping")
         return self._too_few_members() if self.has_too_few_members else None
 

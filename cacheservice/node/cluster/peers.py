@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from cacheservice.clock import Clock
 from cacheservice.membership import Member, State
+from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.ring import DEFAULT_REPLICATION_FACTOR, Ring, RingMember, shared_ring
 
@@ -127,12 +128,28 @@ class Peers:
         self.view = view
         self.unreachable: dict[str, bool] = {}
         """The same object as `Agreement.unreachable`, which maintains it."""
+        self.lifelines: dict[tuple[str, int], Lifeline] = {}
+        """The last news from each voter, by node id and disk. `Agreement` maintains it."""
         self.probe = probe
         self._suspect = suspect
 
     def may_be_stalled(self, node_id: str) -> bool:
         """Whether a node that is missing may be back in a moment: it is not known to be dead."""
         return node_id in self.view.active and not self.unreachable.get(node_id)
+
+    def are_all_stopping(self) -> bool:
+        """Whether every node has left the ring or has stopped, so that none can take over entries.
+
+        Gossip keeps a crashed node in the ring for half a minute if no third node confirms the suspicion.
+        """
+        return all(self._has_stopped(each.node_id) for each in self.view.ring.members)
+
+    def _has_stopped(self, node_id: str) -> bool:
+        """Whether the node's port is closed and its lifeline has ended, as for `Survey.stopped`."""
+        if not self.unreachable.get(node_id):
+            return False
+        ended = [each.has_ended for each in self.lifelines.values() if each.node_id == node_id]
+        return bool(ended) and all(ended)
 
     def failed(self, failure: PeerUnreachable, waited_ms: int) -> None:
         """Has a peer checked that did not respond. A very short timeout says nothing, and is ignored."""
