@@ -21,7 +21,7 @@
     │   ├── NotOnDisk           a durable write could not be journaled
     │   ├── NamespaceFull       a strict namespace has no room, and never evicts
     │   ├── EntryTooLarge       the entry would not fit in an empty store
-    │   ├── CollectionTooLarge  the write would make the collection larger than it may be
+    │   ├── CollectionTooLarge  too much of a collection for one operation; use pages
     │   ├── Postponed           between nodes: a transaction has to wait for its turn
     │   └── AnswerTooLarge      the values of a batch exceed one message; request this key again
     ├── Unavailable
@@ -227,7 +227,7 @@ class NotOnDisk(ResourceExhausted):
 
 
 class NamespaceFull(ResourceExhausted):
-    """A strict namespace has no room for a write until entries expire or are deleted."""
+    """A strict namespace has no room for a write, or a collection would outgrow its namespace's memory."""
 
     reason = "NAMESPACE_FULL"
 
@@ -239,7 +239,7 @@ class EntryTooLarge(ResourceExhausted):
 
 
 class CollectionTooLarge(ResourceExhausted):
-    """The write would make a collection exceed its size limit."""
+    """The operation would read or change too much of a collection at once, and has not begun."""
 
     reason = "COLLECTION_TOO_LARGE"
 

@@ -17,14 +17,16 @@ MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
 MAX_MEMBER_BYTES: Final = 1024
 """Maximum size of a member of a set, and of a field of a hash."""
-MAX_COLLECTION_BYTES: Final = 8 * 1024 * 1024
-"""Upper bound of the setting max_collection_bytes."""
+MAX_POP_BYTES: Final = 1024 * 1024
+"""Maximum size of the elements that one pop returns, unless it is a single one."""
 POP_HEADROOM_BYTES: Final = 512 * 1024
 """By how much a caller's receive limit must exceed the `max_bytes` of its pops."""
 DEFAULT_POP_BYTES: Final = 4 * 1024 * 1024 - POP_HEADROOM_BYTES
 """Default `max_bytes` of a pop: gRPC's default receive limit, less room for the rest of a batch."""
-MAX_COLLECTION_ELEMENTS: Final = 100_000
-"""Maximum number of members, fields or elements of a collection. Some operations look at each of them."""
+MAX_ELEMENTS_AT_ONCE: Final = 250_000
+"""Maximum number of a collection's elements that one operation reads, or builds a new collection from."""
+MAX_EDITED_ELEMENTS: Final = MAX_BATCH
+"""Maximum number of scattered elements that one operation changes in a large collection."""
 MAX_EXPORT_PARTITIONS: Final = 4_096
 MAX_TTL_SECONDS: Final = 315_360_000.0
 """Maximum time to live: ten years."""

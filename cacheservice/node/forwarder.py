@@ -21,6 +21,7 @@ from cacheservice.errors import (
     WrongOwner,
     format_key,
 )
+from cacheservice.limits import MAX_POP_BYTES
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
@@ -101,7 +102,7 @@ class Forwarder:
         results: list[Result] = []
         room = response_limit(operations, self._shard.max_response_bytes) - ROW_BYTES * len(operations)
         while (start := len(results)) < len(operations):
-            max_pops = max(0 if start else 1, room // self._shard.max_collection_bytes)
+            max_pops = max(0 if start else 1, room // MAX_POP_BYTES)
             part = operations[start : end_of_part(operations, start, max_pops)]
             if not part:
                 results += [too_large() for _ in operations[start:]]

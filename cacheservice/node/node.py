@@ -27,6 +27,7 @@ from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.handoff import Handoff
+from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.rebalancing.transfer import HotReplicas, Transfer
 from cacheservice.node.region_messages import Action, RegionsConfig, RegionTransport, Request, Response
@@ -106,7 +107,8 @@ class Node:
         )
         agreement.on_heartbeat = self._update_drained
 
-        self.replicator = replicator = Replicator(shard, clock, transport, ownership, agreement, timeout_ms)
+        pacer = Pacer(clock, config.handoff_bytes_per_second)
+        self.replicator = replicator = Replicator(shard, clock, transport, ownership, agreement, timeout_ms, pacer)
         self.hinted_handoff = HintedHandoff(node_id, shard, transport, ownership, replicator)
         self.invalidations = Invalidations(
             node_id,
@@ -126,14 +128,14 @@ class Node:
         transfer = Transfer(
             shard,
             transport,
-            clock,
-            config.handoff_bytes_per_second,
+            pacer,
+            replicator.copies,
             agreement,
             replicator.in_flight,
             replicator.hints.add,
         )
         self.reconciliation = Reconciliation(
-            node_id, shard, clock, transport, ownership, replicator.forked, transfer
+            node_id, shard, clock, transport, ownership, replicator.forked, transfer, replicator.copies
         )
         self.handoff = Handoff(
             node_id, shard, ownership, transfer, self._is_handoff_paused, self._on_progress
@@ -193,6 +195,7 @@ class Node:
         """Repeatedly sends other nodes the writes and invalidations that they missed; never returns."""
         while True:
             self._term_began.clear()
+            self.shard.staging.expire()
             was_caught_up = self.progress().is_caught_up
             await self.invalidations.propagate(self.forward_timeout_ms)
             if not was_caught_up:
@@ -303,6 +306,7 @@ class Node:
         is_failing, is_slow = bool(self.shard.disk.failure), self.shard.disk.is_slow
         has_backlog = (
             replicator.hints
+            or replicator.copies.is_awaited
             or self.reconciliation.is_pending
             or self._observer.has_backlog
             or not ownership.configuration.members.isdisjoint(self.invalidations.sender.lacking())

@@ -16,7 +16,7 @@ from cacheservice.errors import CacheServiceError, Postponed
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.outbox_records import OutboxRecord
-from cacheservice.store import CompressedEntry, Entry, Packed, pack, unpack
+from cacheservice.store import CompressedEntry, Entry, Packed, contents_bytes, pack, unpack
 from cacheservice.store.record import Record
 
 
@@ -483,6 +483,10 @@ ABSENCE: Final = 1
 """Kind of change: the primary has no entry, so replicas must have none below this version."""
 CHECK: Final = 2
 """Kind of change: asks whether a replica has the entry with this version, and changes nothing."""
+UNRESOLVED: Final = 3
+"""Kind of change, only within a replica: stands for a large collection whose base is missing."""
+NO_BASE: Final = 2
+"""Takes the place of a version in a node's response if it lacks the base of a large collection's change."""
 
 
 @mypyc_attr(acyclic=True)  # Thousands wait during a handoff, and the garbage collector need not see them.
@@ -561,6 +565,19 @@ class Change:
             self.replaces,
         )
 
+    def with_entry(self, packed: Packed | None) -> Change:
+        """Returns a copy with another form of the entry."""
+        return Change(
+            self.key,
+            self.version,
+            packed,
+            completions=self.completions,
+            lease=self.lease,
+            group=self.group,
+            outbox_record=self.outbox_record,
+            replaces=self.replaces,
+        )
+
     def mark_replacing(self) -> None:
         """Sets `replaces` in both forms of the change."""
         self.replaces = True
@@ -626,6 +643,11 @@ class Change:
 def bytes_in(changes: Sequence[Change]) -> int:
     """Returns the total uncompressed size of the changes' entries in bytes."""
     return sum(Change.sizes(changes))
+
+
+def contents_in(changes: Sequence[Change]) -> int:
+    """Returns the memory of the contents that are attached to the changes' entries, in bytes."""
+    return sum([contents_bytes(each._packed) for each in changes if isinstance(each._packed, bytes)])
 
 
 def is_idempotent(operation: Operation) -> bool:

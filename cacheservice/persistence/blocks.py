@@ -16,6 +16,8 @@ from mypy_extensions import i64
 
 from cacheservice.clock import Clock
 from cacheservice.keys import namespace_of
+from cacheservice.node.collections.large import large_in, with_deltas
+from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.disk.journal import PendingRecords
@@ -23,12 +25,14 @@ from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.persistence.assembly import part_rows
 from cacheservice.store import (
     HASH_BITS,
     CompressedEntry,
     Dictionary,
     Packed,
     Store,
+    contents_bytes,
     dead_before,
     shifted,
     value_start,
@@ -40,10 +44,12 @@ RANGE_TOMBSTONES: Final = "fences"
 TOMBSTONES: Final = "tombstones"
 ENTRIES: Final = "entries"
 DROPPED: Final = "let go"
-KINDS: Final = (RANGE_TOMBSTONES, DROPPED, TOMBSTONES, ENTRIES)
+PARTS: Final = "parts"
+KINDS: Final = (RANGE_TOMBSTONES, DROPPED, TOMBSTONES, ENTRIES, PARTS)
 """Block kinds in restore order. Deletions come first, so that a deleted entry is never restored.
 
 DROPPED blocks list keys whose state the node has discarded, whatever its version, and occur only in journals.
+PARTS blocks have the contents of large collections. Each stays before the block with its entry.
 """
 REPLACED: Final = "replaced"
 """Journal blocks of entries that replace any version. A crash could separate a drop from its successor."""
@@ -87,6 +93,7 @@ NO_ROOM: Final = "there is no room for them in max_memory, or in the share of th
 TOO_LARGE: Final = "each is larger than max_memory, or than the share of its namespace"
 FUTURE_VERSION: Final = "their timestamps are ahead of this machine's clock"
 CHANGED: Final = "they may have been replaced or deleted since the snapshot"
+INCOMPLETE_COLLECTION: Final = "they are collections of which the files lack a part"
 UNCERTAIN: Final = "they may have been written or moved while the node served"
 
 
@@ -103,7 +110,7 @@ class SnapshotBlock(NamedTuple):
     @property
     def restore_order(self) -> tuple[int, int]:
         """Sort key that puts blocks into the order in which they must be restored."""
-        return KINDS.index(self.kind), self.warmth
+        return KINDS.index(ENTRIES if self.kind == PARTS else self.kind), self.warmth
 
 
 class BlockBuilder:
@@ -121,6 +128,10 @@ class BlockBuilder:
             packed = held.decompressed() if isinstance(held, CompressedEntry) else held
             self._entries[key] = packed
             self._size += len(packed)
+            if (large := large_in(packed)) is not None:
+                for row in part_rows(key, large):
+                    yield SnapshotBlock(PARTS, self._warmth, [row])
+                self._size += large.memory
             if self._size >= BLOCK_BYTES or len(self._entries) >= BLOCK_ROWS:
                 yield self.take()
 
@@ -203,7 +214,16 @@ def split_by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[H
 
 def blocks_of(records: PendingRecords) -> Iterator[SnapshotBlock]:
     """Converts pending journal records into blocks, in restore order."""
-    entries, dropped = records.entries, records.dropped
+    entries, dropped = dict(records.entries), records.dropped
+    for row in records.parts:
+        yield SnapshotBlock(PARTS, JOURNALED, [row])
+    for key, packed in records.entries.items():
+        large, edits = large_in(packed), records.edits.get(key)
+        if large is not None and edits is not None and edits.revision == large.revision:
+            entries[key] = with_deltas(packed, summary_start(packed), edits.deltas)
+        elif large is not None:
+            for row in part_rows(key, large):
+                yield SnapshotBlock(PARTS, JOURNALED, [row])
     replaced = {key: entries[key] for key in dropped if key in entries}
     if replaced:
         entries = {key: packed for key, packed in entries.items() if key not in replaced}
@@ -367,7 +387,7 @@ class SkippedEntries:
             if change.version > shard.latest_version and shard.too_far_ahead:
                 self.add(FUTURE_VERSION, 1)
             else:
-                self.add(TOO_LARGE if len(packed) > part.max_bytes else NO_ROOM, 1)
+                self.add(TOO_LARGE if len(packed) + contents_bytes(packed) > part.max_bytes else NO_ROOM, 1)
 
 
 def _part(shard: Shard, key: str) -> Store:

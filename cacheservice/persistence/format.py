@@ -39,7 +39,7 @@ from cacheservice.store import Dictionary
 from cacheservice.util.files import create_private
 
 MAGIC: Final = b"cacheservice snapshot "
-FORMAT: Final = 2
+FORMAT: Final = 3
 """Of snapshots and journals. Files with another number are refused."""
 FIRST_LINE: Final = MAGIC + b"%d\n" % FORMAT
 COMPRESSION_LEVEL: Final = 1

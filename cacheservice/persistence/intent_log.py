@@ -27,6 +27,7 @@ from cacheservice.persistence.blocks import (
     CHANGED,
     ENTRIES,
     JOURNALED,
+    PARTS,
     RANGE_TOMBSTONES,
     REPLACED,
     SkippedEntries,
@@ -144,16 +145,16 @@ class OutdatedEntries:
         )
         for block in blocks:
             current = self.filter(block)
-            if self._keeps_only_local and block.kind in (ENTRIES, REPLACED):
+            if self._keeps_only_local and block.kind in (ENTRIES, REPLACED, PARTS):
                 local = [row for row in current.rows if not self._namespaces.of(row[0]).regions]
                 current = current._replace(rows=local)
-            left_out.add(CHANGED, len(block.rows) - len(current.rows))
+            left_out.add(CHANGED, 0 if block.kind == PARTS else len(block.rows) - len(current.rows))
             yield current
 
     def filter(self, block: SnapshotBlock) -> SnapshotBlock:
         """Returns a block of a snapshot or journal without its outdated entries."""
         snapshot, journal = self.content.snapshot.current, self.content.journal.current
-        if block.kind not in (ENTRIES, REPLACED) or (snapshot.is_empty and journal.is_empty):
+        if block.kind not in (ENTRIES, REPLACED, PARTS) or (snapshot.is_empty and journal.is_empty):
             return block
         is_outdated = self._is_journal_outdated if block.warmth == JOURNALED else self._is_outdated
         return block._replace(rows=[row for row in block.rows if not is_outdated(row[0])])

@@ -34,11 +34,14 @@ from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
+from cacheservice.persistence.assembly import Assembly
 from cacheservice.persistence.blocks import (
     DROPPED,
     ENTRIES,
+    INCOMPLETE_COLLECTION,
     NO_ROOM,
     OLDER,
+    PARTS,
     RANGE_TOMBSTONES,
     REPLACED,
     UNCERTAIN,
@@ -193,18 +196,20 @@ async def restore(
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
     unread, left_out = None, left_out or SkippedEntries()
-    evictions = _evictions(node)
+    evictions, assembly = _evictions(node), Assembly()
     # Strict entries are all restored, even if their share has been reduced since they were written.
     strict = [part for part in node.shard.store.parts.values() if not part.evicts]
     for part in strict:
         part.limit = sys.maxsize
     node.begin_restoring()
     try:
-        first = await _store(node, clock, taken, following, timeout_ms, left_out, namespaces)
-        has_replayed = journal is not None and await _replay(node, clock, journal, left_out, namespaces)
+        first = await _store(node, clock, taken, following, timeout_ms, left_out, namespaces, assembly)
+        has_replayed = journal is not None and await _replay(node, clock, journal, left_out, namespaces, assembly)
         left_out.add(NO_ROOM, _evictions(node) - evictions)
+        left_out.add(INCOMPLETE_COLLECTION, len(assembly.broken))
+        assembly.forget_entries()
         if first is not None:
-            unread = RemainingBlocks(first, following, shift, has_replayed)
+            unread = RemainingBlocks(first, following, shift, has_replayed, assembly)
     finally:
         for part in strict:
             part.limit = part.max_bytes
@@ -222,6 +227,7 @@ async def _store(
     timeout_ms: float,
     left_out: SkippedEntries,
     namespaces: Namespaces,
+    assembly: Assembly,
 ) -> SnapshotBlock | None:
     """Loads snapshot blocks into the node. Returns the first unloaded block if `timeout_ms` runs out."""
     ends_at, shift = inf, taken.shift_to(clock)
@@ -237,8 +243,11 @@ async def _store(
                         node.invalidations.record(tombstone)
                     else:
                         left_out.has_future_invalidation = True
+            elif block.kind == PARTS:
+                assembly.add_parts(rows)
             else:
                 changes = restored_changes(block.kind, rows, shift, taken.strict_shift, namespaces)
+                changes = assembly.complete(changes, [])
                 _note_tags(node, changes)
                 changes = without_expired(changes, clock.now_ms())
                 left_out.add_refused(node.shard, changes, node.replica.restore(changes))
@@ -252,6 +261,7 @@ async def _replay(
     journal: AsyncIterable[JournalBlock],
     left_out: SkippedEntries,
     namespaces: Namespaces,
+    assembly: Assembly,
 ) -> bool:
     """Replays the journal's writes and deletions. Returns False if there are none.
 
@@ -261,6 +271,9 @@ async def _replay(
     async for taken, block in journal:
         if block.kind == RANGE_TOMBSTONES:
             continue
+        if block.kind == PARTS:
+            assembly.add_parts(list(block.rows))
+            continue
         has_any = True
         async for rows in slices(block.rows, MAX_BATCH_KEYS, node.shard):
             changes = restored_changes(
@@ -269,11 +282,28 @@ async def _replay(
             if block.kind in (DROPPED, REPLACED):
                 for change in changes:
                     node.shard.discard(change.key, is_replaced=True)
-            if block.kind != DROPPED:
+            if block.kind == DROPPED:
+                for change in changes:
+                    assembly.forget(change.key)
+            else:
                 _note_tags(node, changes)
+                changes = _with_contents(node.shard, assembly, changes, clock.now_ms())
                 changes = replay_expired(node.shard, changes, clock.now_ms())
                 left_out.add_refused(node.shard, changes, merging.merge_many(node.shard, changes))
     return has_any
+
+
+def _with_contents(shard: Shard, assembly: Assembly, changes: list[Change], now: int) -> list[Change]:
+    """Completes large collections. Drops one whose base is missing, unless a later state is restored."""
+    unresolved: list[Change] = []
+    changes = assembly.complete(changes, unresolved)
+    for change in unresolved:
+        shard.version_above(change.version)
+        if shard.version(change.key) < change.version:
+            shard.discard(change.key, is_replaced=True)
+            if without_expired([change], now):
+                assembly.broken.add(change.key)
+    return changes
 
 
 def _note_tags(node: Node, changes: list[Change]) -> None:
@@ -297,6 +327,7 @@ class RemainingBlocks(NamedTuple):
     """Offset in milliseconds to add to the entries' timestamps."""
     has_replayed: bool
     """Whether changes from a journal were restored."""
+    assembly: Assembly
 
 
 class BackgroundRestore:
@@ -360,9 +391,12 @@ class BackgroundRestore:
                 self.stop(reason)
             if self.is_over:
                 return False
-            changes = without_expired(
-                changes_from(block.kind, rows, self._unread.shift), self._clock.now_ms()
-            )
+            if block.kind == PARTS:
+                self._unread.assembly.add_parts(rows)
+                continue
+            changes = self._unread.assembly.complete(changes_from(block.kind, rows, self._unread.shift), [])
+            self._unread.assembly.forget_entries()
+            changes = without_expired(changes, self._clock.now_ms())
             store = self._node.shard.store
             before = len(store)
             current = self._provably_current(changes)

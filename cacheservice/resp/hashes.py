@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.keys import unescape
-from cacheservice.node.collections.hashes import NEVER, ExpiringValue, PackedHash
+from cacheservice.node.collections.hashes import NEVER, ExpiringValue, PackedHash, HashView
 from cacheservice.node.counters import format_integer
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import EXPIRY_UNITS, expiry_conditions, may_expire, time_to_live
@@ -41,9 +41,8 @@ _NO_FIELD: Final = -2
 _NO_EXPIRY: Final = -1
 
 
-def _open(db: Database, name: bytes) -> PackedHash:
-    stored = db.collection(name)
-    return PackedHash(stored.packed, stored.start, now=stored.now)
+def _open(db: Database, name: bytes) -> HashView:
+    return db.collection(name).as_hash()
 
 
 @command("hset", -4, reads=FIRST, writes=FIRST)

@@ -10,7 +10,7 @@ from cacheservice.node.collections.checks import check
 from cacheservice.resp.database import Database
 from cacheservice.resp.protocol import OK, Error, Reply, Status
 from cacheservice.resp.table import ALL, FIRST, MAX_INTEGER, SYNTAX, command, integer, shown, wrong_arity
-from cacheservice.store import Entry
+from cacheservice.store import Entry, contents_bytes
 from cacheservice.store.entry import ENTRY_OVERHEAD
 
 TYPE_NAMES: Final = {
@@ -94,7 +94,7 @@ def copy_replaces(args: list[bytes], database: int) -> bool:
 
 @command("dump", 2, reads=FIRST, differences=_OWN_FORMAT)
 def dump(db: Database, args: list[bytes]) -> Reply:
-    entry = db.keyspace.dump(db.key(args[1]))
+    entry = db.keyspace.dump(db.key(args[1]), is_portable=True)
     if entry is None:
         return None
     tags = "".join([tag + "\0" for tag in entry.tags]).encode()
@@ -135,7 +135,7 @@ def memory(db: Database, args: list[bytes]) -> Reply:
     if args[3:] and (len(args) != 5 or args[3].lower() != b"samples" or integer(args[4]) < 0):
         raise Error(SYNTAX)
     item = db.keyspace.item(db.key(args[2]))
-    return max(ENTRY_OVERHEAD.values()) + len(args[2]) + len(item.data) if item.kind else None
+    return max(ENTRY_OVERHEAD.values()) + len(args[2]) + len(item.data) + contents_bytes(item.data) if item.kind else None
 
 
 @command("expire", -3, writes=FIRST, differences=_CAPPED)

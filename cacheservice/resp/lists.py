@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cacheservice.node.collections.lists import PackedList
+from cacheservice.node.collections.lists import PackedList, ListView
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import NO_SUCH_KEY, ONE_TAG
 from cacheservice.resp.members import (
@@ -18,9 +18,8 @@ from cacheservice.resp.protocol import NULL_ARRAY, OK, Error, Reply
 from cacheservice.resp.table import FIRST, SYNTAX, command, integer, wrong_arity
 
 
-def _open(db: Database, name: bytes) -> PackedList:
-    stored = db.collection(name)
-    return PackedList(stored.packed, stored.start)
+def _open(db: Database, name: bytes) -> ListView:
+    return db.collection(name).as_list()
 
 
 def _push(db: Database, name: bytes, left: bool, elements: list[bytes]) -> int:
@@ -164,7 +163,7 @@ def lpos(db: Database, args: list[bytes]) -> Reply:
     return rows[0] if rows else None
 
 
-def _rows_of(found: PackedList, element: bytes, backwards: bool, depth: int) -> list[int]:
+def _rows_of(found: ListView, element: bytes, backwards: bool, depth: int) -> list[int]:
     """Returns the positions of an element among the first or last `depth` elements; 0 stands for all."""
     depth = min(depth or found.size, found.size)
     start = found.size - depth if backwards else 0

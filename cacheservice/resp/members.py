@@ -6,7 +6,7 @@ from typing import Final
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.keys import escape
-from cacheservice.limits import MAX_COLLECTION_ELEMENTS, MAX_MEMBER_BYTES
+from cacheservice.limits import MAX_ELEMENTS_AT_ONCE, MAX_MEMBER_BYTES
 from cacheservice.node.collections.encoding import count_in
 from cacheservice.resp.database import Database
 from cacheservice.resp.glob import Glob
@@ -14,11 +14,11 @@ from cacheservice.resp.keys import ONE_TAG
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.table import MAX_INTEGER, SYNTAX, integer
 
-MAX_COMBINED_MEMBERS: Final = 2 * MAX_COLLECTION_ELEMENTS
+MAX_COMBINED_MEMBERS: Final = MAX_ELEMENTS_AT_ONCE
 """Maximum number of members that a union, intersection or difference may have to visit."""
 
 COMBINES: Final = f"{ONE_TAG} They may have {MAX_COMBINED_MEMBERS:,} members together."
-SAMPLES: Final = f"A negative count must be at least -{MAX_COLLECTION_ELEMENTS:,}."
+SAMPLES: Final = f"A negative count must be at least -{MAX_ELEMENTS_AT_ONCE:,}."
 SCANS: Final = "Returns all matches at once with cursor 0, as Redis does for small collections."
 
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
@@ -125,8 +125,8 @@ def random_rows(db: Database, size: int, count: int) -> list[int]:
     """Returns up to `count` distinct rows or, if it is negative, -count rows that may repeat."""
     if count >= 0 or not size:
         return db.random.sample(range(size), min(abs(count), size))
-    if -count > MAX_COLLECTION_ELEMENTS:
-        raise Error(f"ERR value is out of range, count must be at least {-MAX_COLLECTION_ELEMENTS}")
+    if -count > MAX_ELEMENTS_AT_ONCE:
+        raise Error(f"ERR value is out of range, count must be at least {-MAX_ELEMENTS_AT_ONCE}")
     return db.random.choices(range(size), k=-count)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cacheservice.keys import unescape
-from cacheservice.node.collections.sets import PackedSet, difference, intersection, union
+from cacheservice.node.collections.sets import PackedSet, SetView, difference, intersection, union
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import ONE_TAG
 from cacheservice.resp.members import (
@@ -27,9 +27,8 @@ from cacheservice.resp.protocol import Error, Reply, Set
 from cacheservice.resp.table import ALL, FIRST, SYNTAX, command
 
 
-def open_set(db: Database, name: bytes) -> PackedSet:
-    stored = db.collection(name)
-    return PackedSet(stored.packed, stored.start)
+def open_set(db: Database, name: bytes) -> SetView:
+    return db.collection(name).as_set()
 
 
 @command("sadd", -3, reads=FIRST, writes=FIRST)

@@ -7,7 +7,7 @@ from math import isinf, isnan
 from typing import Final
 
 from cacheservice.keys import unescape
-from cacheservice.node.collections.sorted_sets import PackedSortedSet, Scored, ScoreRange
+from cacheservice.node.collections.sorted_sets import PackedSortedSet, SortedSetView, Scored, ScoreRange
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import ONE_TAG
 from cacheservice.resp.members import (
@@ -43,9 +43,8 @@ _AFTER_ALL: Final = b"\xff"
 _NEGATIVE_ZERO: Final = "A score of -0 becomes 0."
 
 
-def _open(db: Database, name: bytes) -> PackedSortedSet:
-    stored = db.collection(name)
-    return PackedSortedSet(stored.packed, stored.start)
+def _open(db: Database, name: bytes) -> SortedSetView:
+    return db.collection(name).as_sorted_set()
 
 
 def _score(arg: bytes, error: str = "ERR value is not a valid float") -> float:
@@ -209,7 +208,7 @@ def zmpop(db: Database, args: list[bytes]) -> Reply:
 
 def _select(
     db: Database, name: bytes, by: bytes, low: bytes, high: bytes
-) -> tuple[PackedSortedSet, int, int]:
+) -> tuple[SortedSetView, int, int]:
     """Opens a sorted set, and returns the ranks [start, stop) between two scores, members or ranks."""
     if by == _BY_SCORE:
         scores = ScoreRange(_score_bound(low), _score_bound(high), low[:1] == b"(", high[:1] == b"(")

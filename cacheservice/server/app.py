@@ -172,7 +172,6 @@ class NodeServer:
         self._bounds = Bounds(
             settings.max_value_bytes,
             settings.replication_factor,
-            settings.max_collection_bytes,
             settings.redis_scripts,
         )
         namespaces = namespaces_of(settings)
@@ -207,7 +206,6 @@ class NodeServer:
                 namespaces,
                 random.Random(),
                 int(settings.max_message_bytes),
-                min(settings.max_collection_bytes, settings.max_value_bytes),
                 Compression(store, namespaces, self._training.run_training),
                 self._access.budgets,
                 int(settings.max_value_bytes),

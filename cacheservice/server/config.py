@@ -35,7 +35,7 @@ from pydantic_settings import (
     TomlConfigSettingsSource,
 )
 
-from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_TTL_SECONDS
+from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.util.address import is_wildcard, join_address, split_address
 from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.util.setting_names import ENV_PREFIX
@@ -323,9 +323,6 @@ class Settings(InheritedSettings, BaseSettings):
     own a larger share of the keys."""
     max_value_bytes: Annotated[Size, Field(ge=1, le=256 * MiB)] = ByteSize(8 * MiB)
     """Maximum size of a value. Larger ones are refused."""
-    max_collection_bytes: Annotated[Size, Field(ge=1 * KiB, le=MAX_COLLECTION_BYTES)] = ByteSize(MiB)
-    """Maximum size of a sorted set, hash, list or set. Writes that would exceed it are refused. If
-    max_value_bytes is less, that applies."""
     max_message_bytes: Annotated[Size, Field(ge=64 * KiB, le=1024 * MiB)] = ByteSize(32 * MiB)
     """Maximum size of a request or response. Larger requests are refused, and values that do not fit into a
     response are left out. This limits the memory that one call can take."""

@@ -124,7 +124,6 @@ class Gateway:
         self._watches = watches
         self._pubsub = pubsub
         self.default_timeout_ms = default_timeout_ms
-        self.max_collection_bytes: int = node.shard.max_collection_bytes
         self.max_message_bytes: int = node.shard.max_response_bytes
         self.any_load_wait: bool = node.shard.namespaces.any_load_wait
         """Whether `load_wait_ms` is above 0 for any key."""

@@ -16,6 +16,7 @@ from cacheservice.store.entry import (
     Entry,
     Freshness,
     Packed,
+    contents_bytes,
     cost_of_one,
     created_at,
     dead_before,
@@ -45,6 +46,7 @@ from cacheservice.store.entry import (
     version_of,
     versions_of,
 )
+from cacheservice.store.large_entry import LargeEntry
 from cacheservice.store.partitioned import PartitionedStore
 from cacheservice.store.segment import HASH_BITS
 from cacheservice.store.stats import StoreStats, Usage
@@ -61,6 +63,7 @@ __all__ = [
     "Dictionary",
     "Entry",
     "Freshness",
+    "LargeEntry",
     "Packed",
     "PartitionedStore",
     "Samples",
@@ -68,6 +71,7 @@ __all__ = [
     "StoreStats",
     "Usage",
     "bytes_saved",
+    "contents_bytes",
     "cost_of_one",
     "created_at",
     "dead_before",

@@ -406,6 +406,12 @@ TAG_OVERHEAD = 180
 """Bytes that a tag costs in addition to its text (which the index holds too), if no other entry has it."""
 
 
+def contents_bytes(packed: bytes) -> int:
+    """Returns the memory of the contents of a `LargeEntry`; 0 for any other entry."""
+    size: int = 0 if type(packed) is bytes else packed.contents_bytes  # type: ignore[attr-defined]
+    return size
+
+
 def cost_in_bytes(policy: str) -> Callable[[str, bytes], int]:
     """Returns a function that computes the memory cost in bytes of a key and its entry under `policy`."""
     overhead = ENTRY_OVERHEAD[policy]
@@ -415,6 +421,7 @@ def cost_in_bytes(policy: str) -> Callable[[str, bytes], int]:
         if len(packed) > SMALL_BYTES:
             total += LARGE_OVERHEAD
         if packed[FLAGS]:
+            total += contents_bytes(packed)
             for tag in tags_of(packed):
                 total += TAG_OVERHEAD + len(tag)
         return total

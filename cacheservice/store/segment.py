@@ -7,7 +7,7 @@ from typing import Final
 
 from mypy_extensions import i64
 
-from cacheservice.store.entry import FLAGS, tags_of
+from cacheservice.store.entry import FLAGS, contents_bytes, tags_of
 from cacheservice.store.expiry import ExpiryIndex
 from cacheservice.store.policy import EvictionPolicy
 from cacheservice.store.slots import FIRST_SLOT, Renumbering
@@ -26,7 +26,7 @@ class Segment:
     `key_hash` is `hash(key)`, and `cost` is the result of the cost function for the entry.
     """
 
-    __slots__ = ("_cost", "bytes", "depth", "expiry", "policy", "table", "tags")
+    __slots__ = ("_cost", "bytes", "contents_bytes", "depth", "expiry", "policy", "table", "tags")
 
     def __init__(self, policy: EvictionPolicy, cost: Callable[[str, bytes], int], depth: int = 0) -> None:
         self.table = Table()
@@ -36,11 +36,18 @@ class Segment:
         self.depth = depth
         """Number of leading bits that the hashes of all keys in the segment have in common."""
         self.bytes = 0
+        self.contents_bytes = 0
+        """The part of `bytes` that the contents of large entries take."""
         self._cost = cost
 
     @property
     def count(self) -> int:
         return self.policy.count
+
+    @property
+    def fullness(self) -> int:
+        """Bytes for its share of the hashes, without large contents, which would have it emptied first."""
+        return self.bytes - self.contents_bytes << self.depth
 
     def get(self, key: str, key_hash: i64) -> bytes | None:
         """Returns the entry, and counts this as a use."""
@@ -65,7 +72,7 @@ class Segment:
 
     def replace(self, slot: int, replaced: bytes, packed: bytes, growth: int) -> None:
         """Replaces the slot's entry by one that costs `growth` more. Counts as a use."""
-        self._untag(slot, replaced)
+        self._unindex(slot, replaced)
         self.table.replace(slot, packed)
         self.policy.use(slot)
         self._index(slot, packed)
@@ -121,10 +128,13 @@ class Segment:
             key_hash: i64 = hash(key)
             if key_hash >> shift & 1:
                 going.append(slot)
-                other.bytes += self._cost(key, table.packed(slot))
+                packed = table.packed(slot)
+                other.bytes += self._cost(key, packed)
+                other.contents_bytes += contents_bytes(packed)
             else:
                 staying.append(slot)
         self.bytes -= other.bytes
+        self.contents_bytes -= other.contents_bytes
         other._copy_from(self, going)
         self._copy_from(self, staying)
         return other
@@ -148,7 +158,7 @@ class Segment:
         cost."""
         packed = self.table.packed(slot)
         self.expiry.remove(slot)
-        self._untag(slot, packed)
+        self._unindex(slot, packed)
         self.table.remove(slot)
         cost = self._cost(key, packed)
         self.bytes -= cost
@@ -158,10 +168,12 @@ class Segment:
         self.expiry.record(slot, packed)
         if packed[FLAGS]:
             self.tags.add(slot, tags_of(packed))
+            self.contents_bytes += contents_bytes(packed)
 
-    def _untag(self, slot: int, packed: bytes) -> None:
+    def _unindex(self, slot: int, packed: bytes) -> None:
         if packed[FLAGS]:
             self.tags.remove(slot, tags_of(packed))
+            self.contents_bytes -= contents_bytes(packed)
 
 
 class TagIndex:

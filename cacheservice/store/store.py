@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from math import ceil
 
 from mypy_extensions import i64
@@ -28,7 +29,7 @@ from cacheservice.store.bounds import (
     TAG_LOOKUPS_PER_STEP,
 )
 from cacheservice.store.curve import HitRatioCurve
-from cacheservice.store.entry import cost_in_bytes, dead_before, source_version_of, version_of
+from cacheservice.store.entry import contents_bytes, cost_in_bytes, dead_before, source_version_of, version_of
 from cacheservice.store.lfu import LFU
 from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
 from cacheservice.store.s3fifo import S3FIFO, Adaptive
@@ -211,7 +212,7 @@ class Store:
         self.bytes += growth
         stats = self.stats
         stats.sets += 1
-        stats.written += cost
+        stats.written += max(growth, len(packed))
         if position < self.curve.below:
             self.curve.set(key, packed, is_new=replaced is None)
         if segment.count > MAX_ENTRIES or (segment.depth < self._min_depth and stats.sets >= self._splits_at):
@@ -221,8 +222,9 @@ class Store:
         """Raises like `set` unless it will accept all these keys and packed entries, one after the other."""
         total = 0
         for key, packed in entries:
-            # An entry that is to be replaced cannot be counted on if it may be evicted first.
-            replaced = None if self.evicts else self._segments[hash(key) >> self._shift].peek(key, hash(key))
+            replaced = self._segments[hash(key) >> self._shift].peek(key, hash(key))
+            if self.evicts and not contents_bytes(packed):
+                replaced = None  # It may be evicted first. Room for a second large one would be made in vain.
             total += max(0, self._cost(key, packed) - (0 if replaced is None else self._cost(key, replaced)))
         if not self.evicts:
             self._check_growth(entries[0][0], total, self.limit + self.credit)
@@ -232,6 +234,20 @@ class Store:
             self._make_room(total, self._segments[0], MAX_EVICTIONS)
             if self.bytes + total > self.limit + self._max_overdraft():
                 raise _overdrawn(self.bytes + total - self.limit)
+
+    def set_aside(self, size: int) -> bool:
+        """Counts memory for contents that are no entry yet, and evicts for it. A negative size returns it.
+
+        Returns False, and counts nothing, if there is no room.
+        """
+        if size > 0 and self.bytes + size > self.limit:
+            if self.evicts:
+                with suppress(Overloaded):
+                    self._make_room(size, self._segments[0], MAX_EVICTIONS)
+            if self.bytes + size > self.limit + (self._max_overdraft() if self.evicts else self.credit):
+                return False
+        self.bytes += size
+        return True
 
     def _max_overdraft(self) -> int:
         return min(MAX_OVERDRAFT, self.max_bytes // 8)
@@ -338,7 +354,7 @@ class Store:
         It evicts entries if large ones exceeded the limit, and removes expired entries. Must be called at
         least every second.
         """
-        if self.bytes > self.limit and self.evicts:
+        if self.bytes > self.limit and self.evicts and self._count:
             self._make_room(0, self._segments[0], MAX_EVICTIONS)
             return True
         while self._expiry_cursor < len(self._segments):
@@ -511,7 +527,7 @@ class Store:
         """
         before, left = self.bytes, budget
         over = before + extra + spare - self.limit
-        while over > 0 and left and self.bytes:
+        while over > 0 and left and self._count:
             fuller = self._fuller(segment)
             for _ in range(min(left, MAX_EVICTIONS_PER_SEGMENT, fuller.count)):
                 freed = fuller.evict(self.on_evict)
@@ -531,7 +547,7 @@ class Store:
         """Returns the fuller of `segment` and a second segment that is chosen round-robin."""
         self._eviction_cursor = (self._eviction_cursor + 1) % len(self._segments)
         other = self._segments[self._eviction_cursor]
-        return other if other.bytes << other.depth > segment.bytes << segment.depth else segment
+        return other if other.fullness > segment.fullness else segment
 
     def _split(self, segment: Segment, position: int) -> None:
         """Splits the segment that contains the position."""

@@ -9,11 +9,12 @@ from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Change, Operation, Result
+from cacheservice.node.operations import Change, contents_in, Operation, Result
 from cacheservice.node.region_messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Applied, RangeTombstone
 from cacheservice.node.tasks import resolve
+from cacheservice.store import Packed
 from tests.simulation.network import Deadline
 
 T = TypeVar("T")
@@ -84,7 +85,7 @@ class DirectTransport:
         return await self._ask(
             node_id,
             timeout_ms,
-            lambda node: node.replica.apply_replicated(changes, self.node_id, term, timeout_ms),
+            lambda node: node.replica.apply_replicated(as_sent(changes), self.node_id, term, timeout_ms),
         )
 
     async def held(
@@ -114,13 +115,21 @@ class DirectTransport:
             node_id,
             timeout_ms,
             lambda node: node.replica.accept_handoff(
-                changes,
+                as_sent(changes),
                 self.node_id,
                 term,
                 if_room=if_room,
                 sender_entries=sender_entries,
                 timeout_ms=timeout_ms,
             ),
+        )
+
+    async def stage(
+        self, node_id: str, key: str, part: bytes, *, size: int, if_room: bool, timeout_ms: int
+    ) -> list[int] | None:
+        self._record("stage", node_id, [part])
+        return await self._ask(
+            node_id, timeout_ms, lambda node: node.replica.stage(key, part, self.node_id, size=size, if_room=if_room)
         )
 
     async def next_version(
@@ -160,10 +169,18 @@ class DirectTransport:
         self, node_id: str, changes: Sequence[Change], *, kind: OfferKind, timeout_ms: int
     ) -> None:
         await self._call(
-            node_id, timeout_ms, lambda node: node.accept_offers(changes, kind=kind, timeout_ms=timeout_ms)
+            node_id, timeout_ms, lambda node: node.accept_offers(as_sent(changes), kind=kind, timeout_ms=timeout_ms)
         )
 
     async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:
         return await self._call(
             node_id, timeout_ms, lambda node: node.handle_regions(self.node_id, request, term, timeout_ms)
         )
+
+
+def as_sent(changes: Sequence[Change]) -> list[Change]:
+    """Takes the contents from large collections, as a message does."""
+    return [
+        each.with_entry(Packed(bytes(memoryview(each.packed or b"")))) if contents_in([each]) else each
+        for each in changes
+    ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from cacheservice.frontends.grpc.unary import execute_one
+from cacheservice.limits import MAX_POP_BYTES
 from cacheservice.rpc.server import Context
 from cacheservice.server.codecs import collections as codec
 from cacheservice.server.gateway import Gateway
@@ -27,5 +28,5 @@ class CollectionServicer:
 
     def ListPop(self, request: pb.ListPopRequest, context: Context) -> Any:
         # The response will be the only copy of the elements.
-        context.reserve_response(self._gateway.max_collection_bytes)
+        context.reserve_response(MAX_POP_BYTES)
         return self._execute(request, context)

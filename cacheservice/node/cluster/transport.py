@@ -85,6 +85,7 @@ class Transport(Protocol):
         """Sends changes to a replica; returns the version of each key that it holds afterwards.
 
         Each is the version of the change, a higher one, or 0 if the node could not store the entry.
+        NO_BASE and NOT_DURABLE may take its place.
         """
         ...
 
@@ -119,6 +120,16 @@ class Transport(Protocol):
 
         With `if_room`, the node stores only entries that evict nothing. `sender_entries` is the number of
         entries on this node.
+        """
+        ...
+
+    async def stage(
+        self, node_id: str, key: str, part: bytes, *, size: int, if_room: bool, timeout_ms: int
+    ) -> list[int] | None:
+        """Sends a part of a large collection of `size` bytes at low priority; an empty one only asks.
+
+        Returns the revision that the node has staged from this one, and the one that it has stored, or 0 for
+        none. Returns None if it has no room; with `if_room`, it evicts nothing.
         """
         ...
 

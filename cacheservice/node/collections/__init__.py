@@ -1,6 +1,6 @@
 """Sorted sets, hashes, lists and sets, each as the value of one entry.
 
-A collection is a single bytes object (see encoding.py), so the store, replication and snapshots treat it like
-any other value. A write copies it: that takes 3 us for 100 KB, but up to 1 ms for 1 MB, because the allocator
-maps so large a value to new pages each time.
+A small collection is packed into the entry's bytes (see encoding.py), and a write copies it. A large one is a
+pair of trees that the entry refers to (see large.py). Each kind has one interface for both forms, and forms.py
+chooses between them.
 """

@@ -7,7 +7,7 @@ from math import isnan
 from operator import lt
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_MEMBER_BYTES
+from cacheservice.limits import MAX_MEMBER_BYTES
 from cacheservice.node.collections.encoding import (
     ENCODING_VERSION,
     HASH,
@@ -24,12 +24,12 @@ from cacheservice.node.collections.strings import PackedStrings, end_of
 
 
 def check(value: bytes) -> None:
-    """Raises InvalidArgument unless `value` is a well-formed encoded collection.
+    """Raises InvalidArgument unless `value` is a well-formed packed collection.
 
     Raises CollectionTooLarge if it has too many elements.
     Reads all of it: 0.6 us for each member of a sorted set, less for the other kinds.
     """
-    if HEADER.size <= len(value) <= MAX_COLLECTION_BYTES:
+    if HEADER.size <= len(value):
         kind, form, flags, count = HEADER.unpack_from(value)
         if form == ENCODING_VERSION and 0 < count < len(value) and flags <= (kind == HASH):
             check_count(count)  # First, because each element takes time and memory.

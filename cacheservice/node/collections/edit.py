@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, TypeAlias, TypeVar
 
+from cacheservice.node.collections.large import Large
+from cacheservice.node.collections.tree import Splice
+
 Span: TypeAlias = tuple[int, int]
 """Start and end offset of a byte range."""
 Part: TypeAlias = bytes | Span
@@ -20,12 +23,14 @@ _VIEWED_BYTES: Final = 4096
 class Edit:
     """A new value, as a list of literal bytes and ranges of the old value. No parts means deletion."""
 
-    __slots__ = ("_old", "parts")
+    __slots__ = ("_old", "large", "parts")
 
-    def __init__(self, old: bytes, parts: list[Part]) -> None:
+    def __init__(self, old: bytes, parts: list[Part], large: Large | None = None) -> None:
         """The spans in `parts` are byte ranges of `old`."""
         self._old = old
         self.parts = parts
+        self.large = large
+        """The new contents of a large collection, of which `parts` has only the summary."""
 
     @property
     def size(self) -> int:
@@ -45,7 +50,13 @@ class Edit:
             else:
                 start, end = part
                 pieces.append(old[start:end] if end - start < _VIEWED_BYTES else memoryview(old)[start:end])
-        return b"".join(pieces)
+        value = b"".join(pieces)
+        return value if self.large is None else self.large.attached_to(value)
+
+
+def edit_to(large: Large) -> Edit:
+    """Returns the edit that gives a key these contents."""
+    return Edit(b"", [large.summary()], large) if large.rows.count else Edit(b"", [])
 
 
 def composed(first: list[Part], second: list[Part]) -> list[Part] | None:
@@ -141,6 +152,17 @@ def spliced(column: Span, width: int, cuts: list[Cut], new: bytes) -> list[Part]
         row = stop
     parts.append((first + row * width, end))
     return parts
+
+
+def as_splices(cuts: list[Cut], rows: list[bytes]) -> list[Splice]:
+    """Returns cuts as the splices of a tree, with the encoded `rows` that they insert."""
+    splices: list[Splice] = []
+    used = 0
+    for start, stop, added in cuts:
+        if start < stop or added:
+            splices.append((start, stop, b"".join(rows[used : used + added])))
+        used += added
+    return splices
 
 
 def merged(cuts: list[Cut]) -> list[Cut]:

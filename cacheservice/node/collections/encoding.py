@@ -1,7 +1,7 @@
 """The header that all encoded collections share.
 
     kind   uint8   SORTED_SET, HASH, LIST or SET
-    form   uint8   ENCODING_VERSION
+    form   uint8   ENCODING_VERSION, or LARGE for a summary; see large.py
     flags  uint16  which optional columns follow
     count  uint32  number of rows in each column; never 0, because nothing is stored of an empty collection
 
@@ -15,7 +15,7 @@ from struct import Struct
 from typing import Final
 
 from cacheservice.errors import CollectionTooLarge, WrongKind
-from cacheservice.limits import MAX_COLLECTION_ELEMENTS
+from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint16_at, uint32_at
 from cacheservice.node.collections.strings import NO_STRINGS
 
@@ -27,6 +27,8 @@ SET: Final = 0xF8
 
 ENCODING_VERSION: Final = 1 if IS_LITTLE_ENDIAN else 129
 """Version of the encoding. Numbers use native byte order, so that columns can be read in place."""
+
+LARGE: Final = ENCODING_VERSION + 1
 
 HEADER: Final = Struct("=BBHI")
 _HEADER_BYTES: Final = HEADER.size
@@ -48,6 +50,11 @@ def has_expiring_fields(packed: bytes, start: int) -> bool:
     return start < len(packed) and packed[start] == HASH and uint16_at(packed, start + _FLAGS_AT) > 0
 
 
+def is_large(packed: bytes, start: int) -> bool:
+    """Whether the collection at offset `start` is the summary of a large one."""
+    return start + 1 < len(packed) and packed[start + 1] == LARGE
+
+
 def kind_at(packed: bytes, start: int) -> str:
     """Returns the kind of the data at offset `start`: sorted_set, hash, list, set, or else value."""
     return _NAMES.get(packed[start], "value") if start < len(packed) else "value"
@@ -56,6 +63,12 @@ def kind_at(packed: bytes, start: int) -> str:
 def wrong_kind(found: str, wanted: str) -> WrongKind:
     """Returns the error for a key that holds the data type `found` where `wanted` is required."""
     return WrongKind(f"the key holds {_describe_kind(found)}, not {_describe_kind(wanted)}", found=found)
+
+
+def check_kind(found: int, wanted: int) -> None:
+    """Raises WrongKind unless two kinds of collection are the same."""
+    if found != wanted:
+        raise wrong_kind(_NAMES[found], _NAMES[wanted])
 
 
 def _describe_kind(name: str) -> str:
@@ -84,17 +97,9 @@ def parse_header(packed: bytes, start: int, kind: int) -> tuple[bytes, int, int,
     raise wrong_kind(kind_at(packed, start), _NAMES[kind])
 
 
-def check_size(size: int, max_bytes: int) -> None:
-    """Raises CollectionTooLarge if a collection would have more than `max_bytes`."""
-    if size > max_bytes:
-        raise CollectionTooLarge(
-            f"the collection would have {size:,} bytes, more than max_collection_bytes ({max_bytes:,})"
-        )
-
-
 def check_count(count: int) -> None:
-    """Raises CollectionTooLarge if a collection would have too many members, fields or elements."""
-    if count > MAX_COLLECTION_ELEMENTS:
+    """Raises CollectionTooLarge if a packed collection from outside has too many elements to check."""
+    if count > MAX_ELEMENTS_AT_ONCE:
         raise CollectionTooLarge(
-            f"the collection would have {count:,} elements, but may have at most {MAX_COLLECTION_ELEMENTS:,}"
+            f"the value has {count:,} elements, but one message may have at most {MAX_ELEMENTS_AT_ONCE:,}"
         )

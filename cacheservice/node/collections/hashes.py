@@ -1,10 +1,13 @@
 """Hashes: fields with values, such as the profile of a user.
 
+A small hash has these columns, and a row is an index into them:
+
     expires  uint64 * count   when each field expires, or NEVER; only there if one does, and flags is 1 then
     fields   packed strings   ascending by their bytes
     values   packed strings
 
-A row is an index into these columns.
+A large one has each field as a key of the tree ROWS. Its value is 0 and the field's value, or 1, the expiry
+time and the field's value. The keys of the tree ORDER are the expiring fields, each after its time.
 """
 
 from __future__ import annotations
@@ -14,9 +17,11 @@ from collections.abc import Collection, Mapping
 from itertools import repeat
 from typing import Final, TypeAlias
 
-from cacheservice.node.collections.edit import Cut, Edit, Part, growth, merged, spliced
-from cacheservice.node.collections.encoding import ENCODING_VERSION, HASH, HEADER, parse_header
+from cacheservice.node.collections.edit import Cut, Edit, Part, edit_to, growth, merged, spliced
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HASH, HEADER, check_kind, parse_header
+from cacheservice.node.collections.large import Large, check_edited, read_rows, too_much_to_read
 from cacheservice.node.collections.strings import PackedStrings
+from cacheservice.node.collections.tree import Splice, decode_rows, encode_row, find, offset_of, rank_at, rows_between, updates
 from cacheservice.node.counters import added, format_integer
 
 NEVER: Final = 2**64 - 1
@@ -29,68 +34,59 @@ ExpiringValue: TypeAlias = tuple[bytes, int]
 """The value of a hash field, and its expiry time in milliseconds since 1970."""
 
 
-class PackedHash:
-    """A view of an encoded hash. Fields are UTF-8 text of 1 to MAX_MEMBER_BYTES, values any bytes.
+class HashView:
+    """A view of a hash. Fields are UTF-8 text of 1 to MAX_MEMBER_BYTES, values any bytes.
 
-    It is immutable: a write returns an Edit, or None if nothing changes. Applying the edit copies the hash
-    once. In the methods' costs, n is the number of fields.
+    It is immutable: a write returns an Edit, or None if nothing changes. In the methods' costs, n is the number
+    of fields. A large hash raises CollectionTooLarge if an operation concerns too many of them.
 
-    Fields that have expired at `now` are absent, and the next write leaves them out. Times are in ms since
-    1970, as from Clock.wall_ms, because a hash moves between nodes.
+    Fields that have expired at `now` are absent, but keep their rows until a write removes them. Times are in
+    ms since 1970, as from Clock.wall_ms, because a hash moves between nodes.
     """
 
-    __slots__ = ("_count", "_expires", "_fields", "_now", "_packed", "_values")
+    __slots__ = ("_now", "rows")
 
-    def __init__(self, packed: bytes = b"", start: int = 0, *, now: int) -> None:
-        """Opens the hash at offset `start`; it is empty if `packed` ends there. O(1).
-
-        Raises WrongKind if the data is not a hash.
-        """
-        packed, columns, expiring, count = parse_header(packed, start, HASH)
-        fields = columns + (TIME_BYTES * count if expiring else 0)
+    def __init__(self, rows: int, now: int) -> None:
+        self.rows = rows
+        """Number of fields, including the expired ones."""
         self._now = now
-        self._packed = packed
-        self._count = count
-        self._expires: memoryview[int] | None = None
-        if expiring:
-            self._expires = memoryview(packed)[columns:fields].cast("Q")
-        self._fields = PackedStrings(packed, fields, count)
-        self._values = PackedStrings(packed, self._fields.end, count)
 
     @property
     def size(self) -> int:
-        """Number of fields. O(1), but O(n) if some expire."""
-        return self._count - len(self._expired())
+        """Number of fields."""
+        raise NotImplementedError
 
     def has_fields(self) -> bool:
-        """Whether at least one field has not expired. Stops at the first such field."""
-        return self._count > 0 if self._expires is None else any(time > self._now for time in self._expires)
+        """Whether at least one field has not expired."""
+        return self.size > 0
 
     def shortest_ttl_ms(self) -> int:
-        """Returns the time until the next field expires; 0 if none will. O(1), but O(n) if some expire."""
-        if self._expires is None:
-            return 0
-        times = [time for time in self._expires if self._now < time < NEVER]
-        return min(times) - self._now if times else 0
+        """Returns the time until the next field expires; 0 if none will."""
+        raise NotImplementedError
 
     def longest_ttl_ms(self) -> int:
         """Returns the time until the last field expires, at least 1; 0 if some field never does."""
-        last = NEVER if self._expires is None else max(self._expires)
+        last = self._last_expiry()
         return 0 if last == NEVER else min(max(1, last - self._now), _MAX_TTL_MS)
+
+    def _last_expiry(self) -> int:
+        raise NotImplementedError
 
     def get(self, fields: Collection[bytes]) -> dict[bytes, ExpiringValue]:
         """Returns the value and expiry of each requested field that exists. O(log n) for each."""
-        rows = self._find(fields)
-        return {field: stored for field, row in rows.items() if (stored := self._at(row)) is not None}
+        raise NotImplementedError
 
     def items(self, start: int = 0, stop: int | None = None) -> list[tuple[bytes, ExpiringValue]]:
         """Returns the fields in these rows, by default all, ascending by their bytes. O(rows)."""
-        stop = self._count if stop is None else stop
-        fields, values = self._fields.slice(start, stop), self._values.slice(start, stop)
-        if self._expires is None:
-            return list(zip(fields, zip(values, repeat(NEVER), strict=False), strict=True))
-        rows = zip(fields, zip(values, self._expires[start:stop], strict=True), strict=True)
-        return [row for row in rows if row[1][1] > self._now]
+        raise NotImplementedError
+
+    def page(self, after: bytes, limit: int, max_bytes: int) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:
+        """Returns the fields of up to `limit` rows, or about `max_bytes`, that follow the field `after`.
+
+        Also returns the `after` of the next page, or b"" at the end. Paging returns every field that stays in
+        the hash throughout. O(log n + limit).
+        """
+        raise NotImplementedError
 
     def set(
         self, fields: Mapping[bytes, ExpiringValue], *, if_absent: bool = False
@@ -99,27 +95,87 @@ class PackedHash:
 
         With `if_absent`, existing fields are not changed. O(log n) for each.
         """
-        rows = self._find(fields)
-        new = [field for field, row in rows.items() if self._at(row) is None]
-        written = {field: fields[field] for field in new} if if_absent else fields
-        return self._edit(rows, written), len(new)
+        raise NotImplementedError
 
     def increment(self, deltas: Mapping[bytes, int], initial: int = 0) -> tuple[Edit | None, list[int]]:
         """Adds to fields that are decimal int64 numbers, or to `initial` if absent; they expire as before.
 
         Returns the edit and the sums. O(log n) for each. Raises NotACounter or CounterOverflow.
         """
-        rows = self._find(deltas)
+        stored = self.get(deltas)
         sums: list[int] = []
-        written = {}
-        for field, row in rows.items():
-            value, expires = self._at(row) or (None, NEVER)
-            sums.append(added(field.decode(), value, initial, deltas[field]))
+        written: dict[bytes, ExpiringValue] = {}
+        for field, delta in deltas.items():
+            value, expires = stored.get(field) or (None, NEVER)
+            sums.append(added(field.decode(), value, initial, delta))
             written[field] = (format_integer(sums[-1]), expires)
-        return self._edit(rows, written), sums
+        return self.set(written)[0], sums
 
     def remove(self, fields: Collection[bytes]) -> tuple[Edit | None, int]:
         """Removes these fields. Returns the edit, and how many there were. O(log n) for each."""
+        raise NotImplementedError
+
+
+class PackedHash(HashView):
+    """A small hash. Applying an edit copies it once. If some fields expire, most methods look at all times."""
+
+    __slots__ = ("_expires", "_fields", "_packed", "_values")
+
+    def __init__(self, packed: bytes = b"", start: int = 0, *, now: int) -> None:
+        """Opens the hash at offset `start`; it is empty if `packed` ends there. Raises WrongKind."""
+        packed, columns, expiring, count = parse_header(packed, start, HASH)
+        fields = columns + (TIME_BYTES * count if expiring else 0)
+        super().__init__(count, now)
+        self._packed = packed
+        self._expires: memoryview[int] | None = None
+        if expiring:
+            self._expires = memoryview(packed)[columns:fields].cast("Q")
+        self._fields = PackedStrings(packed, fields, count)
+        self._values = PackedStrings(packed, self._fields.end, count)
+
+    @property
+    def size(self) -> int:
+        return self.rows - len(self._expired())
+
+    def has_fields(self) -> bool:
+        return self.rows > 0 if self._expires is None else any(time > self._now for time in self._expires)
+
+    def shortest_ttl_ms(self) -> int:
+        if self._expires is None:
+            return 0
+        times = [time for time in self._expires if self._now < time < NEVER]
+        return min(times) - self._now if times else 0
+
+    def _last_expiry(self) -> int:
+        return NEVER if self._expires is None else max(self._expires)
+
+    def get(self, fields: Collection[bytes]) -> dict[bytes, ExpiringValue]:
+        rows = self._find(fields)
+        return {field: stored for field, row in rows.items() if (stored := self._at(row)) is not None}
+
+    def items(self, start: int = 0, stop: int | None = None) -> list[tuple[bytes, ExpiringValue]]:
+        stop = self.rows if stop is None else stop
+        fields, values = self._fields.slice(start, stop), self._values.slice(start, stop)
+        if self._expires is None:
+            return list(zip(fields, zip(values, repeat(NEVER), strict=False), strict=True))
+        rows = zip(fields, zip(values, self._expires[start:stop], strict=True), strict=True)
+        return [row for row in rows if row[1][1] > self._now]
+
+    def page(self, after: bytes, limit: int, max_bytes: int) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:  # noqa: ARG002
+        [row] = self._fields.search([after])
+        start = ~row if row < 0 else row + 1
+        stop = min(self.rows, start + limit)
+        return self.items(start, stop), self._fields[stop - 1] if stop < self.rows else b""
+
+    def set(
+        self, fields: Mapping[bytes, ExpiringValue], *, if_absent: bool = False
+    ) -> tuple[Edit | None, int]:
+        rows = self._find(fields)
+        new = [field for field, row in rows.items() if self._at(row) is None]
+        written = {field: fields[field] for field in new} if if_absent else fields
+        return self._edit(rows, written), len(new)
+
+    def remove(self, fields: Collection[bytes]) -> tuple[Edit | None, int]:
         rows = self._find(fields)
         found = [field for field, row in rows.items() if self._at(row)]
         return self._edit(rows, dict.fromkeys(rows)), len(found)
@@ -165,7 +221,7 @@ class PackedHash:
         return self._spliced(merged(cuts), new)
 
     def _spliced(self, cuts: list[Cut], new: list[tuple[bytes, bytes, int]]) -> Edit:
-        size = self._count + growth(cuts)
+        size = self.rows + growth(cuts)
         if not size:
             return Edit(b"", [])
         expires = self._spliced_expires(cuts, [time for _, _, time in new])
@@ -178,6 +234,112 @@ class PackedHash:
         """Returns the column of expiry times after the cuts; empty if no field expires."""
         if self._expires is None and new.count(NEVER) == len(new):
             return b""
-        old = _NEVER_PACKED * self._count if self._expires is None else self._expires.tobytes()
+        old = _NEVER_PACKED * self.rows if self._expires is None else self._expires.tobytes()
         column = Edit(old, spliced((0, len(old)), TIME_BYTES, cuts, array("Q", new).tobytes())).value()
         return b"" if column == _NEVER_PACKED * (len(column) // TIME_BYTES) else column
+
+
+class LargeHash(HashView):
+    """A large hash. Each write also removes expired fields, up to twice as many as it changes."""
+
+    __slots__ = ("_expired", "_large", "_max_bytes")
+
+    def __init__(self, large: Large, max_bytes: int, *, now: int) -> None:
+        """Reads are limited to `max_bytes`. Raises WrongKind."""
+        check_kind(large.kind, HASH)
+        super().__init__(large.rows.count, now)
+        self._large = large
+        self._max_bytes = max_bytes
+        self._expired = find(large.order, (now + 1).to_bytes(TIME_BYTES))[0] if large.order.count else 0
+        """Number of expired fields, which are the first of the tree ORDER."""
+
+    @property
+    def size(self) -> int:
+        return self.rows - self._expired
+
+    def shortest_ttl_ms(self) -> int:
+        return self._time_at(self._expired) - self._now if self._expired < self._large.order.count else 0
+
+    def _last_expiry(self) -> int:
+        return self._time_at(self.rows - 1) if self._large.order.count == self.rows else NEVER
+
+    def _time_at(self, rank: int) -> int:
+        return int.from_bytes(decode_rows(rows_between(self._large.order, rank, rank + 1))[0][0][:TIME_BYTES])
+
+    def get(self, fields: Collection[bytes]) -> dict[bytes, ExpiringValue]:
+        found: dict[bytes, ExpiringValue] = {}
+        size = 0
+        for field in fields:
+            stored = find(self._large.rows, field)[1]
+            if stored is not None and _expiry_in(stored) > self._now:
+                found[field] = decode_field(stored)
+                size += len(stored)
+                if size > self._max_bytes:
+                    raise too_much_to_read(f"over {size:,} bytes", f"max_message_bytes ({self._max_bytes:,})")
+        return found
+
+    def items(self, start: int = 0, stop: int | None = None) -> list[tuple[bytes, ExpiringValue]]:
+        fields, values = read_rows(self._large.rows, start, self.rows if stop is None else stop, self._max_bytes)
+        return self._alive(fields, values)
+
+    def page(self, after: bytes, limit: int, max_bytes: int) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:
+        tree = self._large.rows
+        start = find(tree, after + b"\0")[0]
+        stop = min(start + limit, rank_at(tree, offset_of(tree, start) + max_bytes))
+        fields, values = decode_rows(rows_between(tree, start, stop))
+        return self._alive(fields, values), fields[-1] if stop < self.rows else b""
+
+    def _alive(self, fields: list[bytes], values: list[bytes]) -> list[tuple[bytes, ExpiringValue]]:
+        return [
+            (fields[row], decode_field(stored))
+            for row, stored in enumerate(values)
+            if not stored[0] or _expiry_in(stored) > self._now
+        ]
+
+    def set(
+        self, fields: Mapping[bytes, ExpiringValue], *, if_absent: bool = False
+    ) -> tuple[Edit | None, int]:
+        written = {field: encode_field(new) if new[1] > self._now else None for field, new in fields.items()}
+        edit, existing = self._edit(written, if_absent)
+        return edit, len(fields) - existing
+
+    def remove(self, fields: Collection[bytes]) -> tuple[Edit | None, int]:
+        return self._edit(dict.fromkeys(fields), False)
+
+    def _edit(self, written: dict[bytes, bytes | None], if_absent: bool) -> tuple[Edit | None, int]:
+        """Gives fields new encoded values, or removes them. Returns the edit, and how many of them existed."""
+        check_edited(len(written))
+        large = self._large
+        expired = decode_rows(rows_between(large.order, 0, min(self._expired, 2 * len(written))))[0]
+        others = [key[TIME_BYTES:] for key in expired if key[TIME_BYTES:] not in written]
+        rows: list[Splice] = []
+        order: dict[bytes, bytes | None] = {}
+        existing, is_changed = 0, False
+        for field in sorted([*written, *others]):
+            new = written.get(field)
+            row, old = find(large.rows, field)
+            exists = old is not None and _expiry_in(old) > self._now
+            existing += exists
+            if new == old or (exists and if_absent):
+                continue
+            is_changed = is_changed or field in written
+            rows.append((row, row if old is None else row + 1, b"" if new is None else encode_row(field, new)))
+            if old is not None and old[0]:
+                order[old[1 : 1 + TIME_BYTES] + field] = None
+            if new is not None and new[0]:
+                order[new[1 : 1 + TIME_BYTES] + field] = b""
+        return edit_to(large.edited(rows, updates(large.order, order))) if is_changed else None, existing
+
+
+def encode_field(content: ExpiringValue) -> bytes:
+    """Returns the value of a field's row in a large hash."""
+    value, expires = content
+    return b"\0" + value if expires == NEVER else b"".join([b"\1", expires.to_bytes(TIME_BYTES), value])
+
+
+def decode_field(stored: bytes) -> ExpiringValue:
+    return (stored[1 + TIME_BYTES :], _expiry_in(stored)) if stored[0] else (stored[1:], NEVER)
+
+
+def _expiry_in(stored: bytes) -> int:
+    return int.from_bytes(stored[1 : 1 + TIME_BYTES]) if stored[0] else NEVER

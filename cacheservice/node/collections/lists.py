@@ -1,37 +1,43 @@
 """Lists: elements in the order in which they were pushed, such as the last pages that a user saw.
 
-    elements  packed strings
-
-There is no other column.
+A small list has one column, `elements`: packed strings. A large one has them as the values of the tree ROWS.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cacheservice.node.collections.edit import Cut, Edit, alters, growth, merged, trim_to
-from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, LIST, parse_header
+from cacheservice.node.collections.edit import Cut, Edit, alters, as_splices, edit_to, growth, merged, trim_to
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, LIST, check_kind, parse_header
+from cacheservice.node.collections.large import Large, check_edited, read_rows
 from cacheservice.node.collections.strings import PackedStrings
+from cacheservice.node.collections.tree import encode_row, offset_of, rank_at
 
 
-class PackedList:
-    """A view of an encoded list. Elements are any bytes.
+class ListView:
+    """A view of a list. Elements are any bytes.
 
-    It is immutable: a write returns an Edit, or None if nothing changes. Applying the edit copies the list
-    once, which is the only cost of a write.
+    It is immutable: a write returns an Edit, or None if nothing changes. A large list takes O(log n) to find
+    a position, and raises CollectionTooLarge if an operation concerns too many elements.
     """
 
-    __slots__ = ("_elements", "_packed", "size")
+    __slots__ = ("size",)
 
-    def __init__(self, packed: bytes = b"", start: int = 0) -> None:
-        """Opens the list at offset `start`; it is empty if `packed` ends there. O(1).
-
-        Raises WrongKind if the data is not a list.
-        """
-        packed, columns, _, size = parse_header(packed, start, LIST)
+    def __init__(self, size: int) -> None:
         self.size = size
-        self._packed = packed
-        self._elements = PackedStrings(packed, columns, size)
+
+    def _slice(self, start: int, stop: int) -> list[bytes]:
+        raise NotImplementedError
+
+    def _spliced(self, cuts: list[Cut], new: list[bytes]) -> Edit:
+        raise NotImplementedError
+
+    def count_within(self, start: int, max_bytes: int, *, backwards: bool = False) -> int:  # noqa: ARG002
+        """Returns how many elements from `start` on, or before it, may be read with about `max_bytes`.
+
+        It is at least 1 if there is any, and all for a small list.
+        """
+        return start if backwards else self.size - start
 
     def elements(self, start: int = 0, stop: int | None = None) -> list[bytes]:
         """Returns the elements from `start` to before `stop`. O(elements returned).
@@ -39,7 +45,7 @@ class PackedList:
         Negative numbers count from the end, as in slices; None is the end.
         """
         first, last, _ = slice(start, stop).indices(self.size)
-        return self._elements.slice(first, max(first, last))
+        return self._slice(first, max(first, last))
 
     def push_back(self, elements: Sequence[bytes], *, keep: int = 0) -> Edit | None:
         """Adds these elements at the end.
@@ -71,11 +77,52 @@ class PackedList:
 
     def _edit(self, cuts: list[Cut], new: list[bytes], keep: int) -> Edit | None:
         cuts, new = trim_to(cuts, new, self.size, keep)
-        if not alters(cuts):
-            return None
+        return self._spliced(cuts, new) if alters(cuts) else None
+
+
+class PackedList(ListView):
+    """A small list. Applying an edit copies it once, which is the only cost of a write."""
+
+    __slots__ = ("_elements", "_packed")
+
+    def __init__(self, packed: bytes = b"", start: int = 0) -> None:
+        """Opens the list at offset `start`; it is empty if `packed` ends there. Raises WrongKind."""
+        packed, columns, _, size = parse_header(packed, start, LIST)
+        super().__init__(size)
+        self._packed = packed
+        self._elements = PackedStrings(packed, columns, size)
+
+    def _slice(self, start: int, stop: int) -> list[bytes]:
+        return self._elements.slice(start, stop)
+
+    def _spliced(self, cuts: list[Cut], new: list[bytes]) -> Edit:
         size = self.size + growth(cuts)
         if not size:
             return Edit(b"", [])
         return Edit(
             self._packed, [HEADER.pack(LIST, ENCODING_VERSION, 0, size), *self._elements.spliced(cuts, new)]
         )
+
+
+class LargeList(ListView):
+    __slots__ = ("_large", "_max_bytes")
+
+    def __init__(self, large: Large, max_bytes: int) -> None:
+        """Reads are limited to `max_bytes`. Raises WrongKind."""
+        check_kind(large.kind, LIST)
+        super().__init__(large.rows.count)
+        self._large = large
+        self._max_bytes = max_bytes
+
+    def count_within(self, start: int, max_bytes: int, *, backwards: bool = False) -> int:
+        tree = self._large.rows
+        if backwards:
+            return max(min(1, start), start - rank_at(tree, offset_of(tree, start) - max_bytes))
+        return rank_at(tree, offset_of(tree, start) + max(1, max_bytes)) - start
+
+    def _slice(self, start: int, stop: int) -> list[bytes]:
+        return read_rows(self._large.rows, start, stop, self._max_bytes)[1]
+
+    def _spliced(self, cuts: list[Cut], new: list[bytes]) -> Edit:
+        check_edited(len(cuts))
+        return edit_to(self._large.edited(as_splices(cuts, [encode_row(b"", each) for each in new]), []))

@@ -1,8 +1,7 @@
 """Sets: members without an order of their own, such as the followers of a user.
 
-    members  packed strings  ascending by their bytes
-
-There is no other column.
+A small set has one column, `members`: packed strings, ascending by their bytes. A large one has its members as
+the keys of the tree ROWS.
 """
 
 from __future__ import annotations
@@ -11,69 +10,97 @@ from collections.abc import Collection, Iterable
 from itertools import compress
 from random import Random
 
-from cacheservice.node.collections.edit import Cut, Edit, growth, merged
-from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET, parse_header
+from cacheservice.node.collections.edit import Cut, Edit, as_splices, edit_to, growth, merged
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET, check_kind, parse_header
+from cacheservice.node.collections.large import Large, check_edited, read_rows
 from cacheservice.node.collections.strings import PackedStrings
+from cacheservice.node.collections.tree import encode_row, find
 
 
-class PackedSet:
-    """A view of an encoded set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES.
+class SetView:
+    """A view of a set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES.
 
-    It is immutable: a write returns an Edit, or None if nothing changes. Applying the edit copies the set
-    once. In the methods' costs, n is the number of members.
+    It is immutable: a write returns an Edit, or None if nothing changes. In the methods' costs, n is the
+    number of members. A large set raises CollectionTooLarge if an operation concerns too many of them.
     """
 
-    __slots__ = ("_members", "_packed", "size")
+    __slots__ = ("size",)
 
-    def __init__(self, packed: bytes = b"", start: int = 0) -> None:
-        """Opens the set at offset `start`; it is empty if `packed` ends there. O(1).
-
-        Raises WrongKind if the data is not a set.
-        """
-        packed, columns, _, size = parse_header(packed, start, SET)
+    def __init__(self, size: int) -> None:
         self.size = size
-        self._packed = packed
-        self._members = PackedStrings(packed, columns, size)
+
+    def _search(self, members: Collection[bytes]) -> list[int]:
+        """Returns the row of each member, or the complement (~) of its insertion point if it is absent."""
+        raise NotImplementedError
+
+    def members(self, start: int, stop: int) -> list[bytes]:
+        """Returns the members in these rows, ascending by their bytes; 0 <= start <= stop <= size."""
+        raise NotImplementedError
+
+    def _edit(self, cuts: list[Cut], new: list[bytes]) -> Edit:
+        raise NotImplementedError
+
+    def _check_edited(self, count: int) -> None:
+        """Raises CollectionTooLarge if a write of this many members would take too long."""
 
     def contains(self, members: Collection[bytes]) -> list[bool]:
         """Returns whether each member is in the set. O(log n) for each."""
-        return [row >= 0 for row in self._members.search(members)]
+        return [row >= 0 for row in self._search(members)]
 
     def member_at(self, row: int) -> bytes:
-        """Returns the member at this position in the order of bytes; 0 <= row < size. O(1)."""
-        return self._members[row]
+        """Returns the member at this position in the order of bytes; 0 <= row < size. O(log n)."""
+        return self.members(row, row + 1)[0]
 
     def page(self, limit: int | None = None, after: bytes = b"") -> list[bytes]:
         """Returns up to `limit` members, ascending by their bytes, beginning after the member `after`.
 
         O(log n + members returned). Paging returns every member that stays in the set throughout.
         """
-        [row] = self._members.search([after])
+        [row] = self._search([after])
         start = ~row if row < 0 else row + 1
         stop = self.size if limit is None else min(self.size, start + limit)
-        return self._members.slice(start, stop)
+        return self.members(start, stop)
 
     def sample(self, count: int, random: Random) -> list[bytes]:
-        """Returns up to `count` different members at random. O(count)."""
+        """Returns up to `count` different members at random. O(log n) for each."""
         rows = random.sample(range(self.size), min(count, self.size))
-        return [self._members[row] for row in rows]
+        return [self.member_at(row) for row in rows]
 
     def add(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
         """Adds these members. Returns the edit, and how many are new. O(log n) for each."""
+        self._check_edited(len(members))
         wanted = sorted(set(members))
-        rows = self._members.search(wanted)
+        rows = self._search(wanted)
         absent = [(~row, wanted[index]) for index, row in enumerate(rows) if row < 0]
         cuts = merged([(place, place, 1) for place, _ in absent])
-        return self._edit(cuts, [member for _, member in absent]), len(absent)
+        return self._edit(cuts, [member for _, member in absent]) if cuts else None, len(absent)
 
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
         """Removes these members. Returns the edit, and how many there were. O(log n) for each."""
-        rows = {row for row in self._members.search(members) if row >= 0}
-        return self._edit(merged([(row, row + 1, 0) for row in rows]), []), len(rows)
+        self._check_edited(len(members))
+        rows = {row for row in self._search(members) if row >= 0}
+        return self._edit(merged([(row, row + 1, 0) for row in rows]), []) if rows else None, len(rows)
 
-    def _edit(self, cuts: list[Cut], new: list[bytes]) -> Edit | None:
-        if not cuts:
-            return None
+
+class PackedSet(SetView):
+    """A small set. Applying an edit copies it once."""
+
+    __slots__ = ("_members", "_packed")
+
+    def __init__(self, packed: bytes = b"", start: int = 0) -> None:
+        """Opens the set at offset `start`; it is empty if `packed` ends there. Raises WrongKind."""
+        packed, columns, _, size = parse_header(packed, start, SET)
+        super().__init__(size)
+        self._packed = packed
+        self._members = PackedStrings(packed, columns, size)
+
+    def _search(self, members: Collection[bytes]) -> list[int]:
+        return self._members.search(members)
+
+    def members(self, start: int, stop: int) -> list[bytes]:
+        return self._members.slice(start, stop)
+
+    def _edit(self, cuts: list[Cut], new: list[bytes]) -> Edit:
         size = self.size + growth(cuts)
         if not size:
             return Edit(b"", [])
@@ -82,7 +109,34 @@ class PackedSet:
         )
 
 
-def union(sets: Iterable[PackedSet]) -> list[bytes]:
+class LargeSet(SetView):
+    __slots__ = ("_large", "_max_bytes")
+
+    def __init__(self, large: Large, max_bytes: int) -> None:
+        """Reads are limited to `max_bytes`. Raises WrongKind."""
+        check_kind(large.kind, SET)
+        super().__init__(large.rows.count)
+        self._large = large
+        self._max_bytes = max_bytes
+
+    def _search(self, members: Collection[bytes]) -> list[int]:
+        rows: list[int] = []
+        for member in members:
+            row, value = find(self._large.rows, member)
+            rows.append(~row if value is None else row)
+        return rows
+
+    def members(self, start: int, stop: int) -> list[bytes]:
+        return read_rows(self._large.rows, start, stop, self._max_bytes)[0]
+
+    def _check_edited(self, count: int) -> None:
+        check_edited(count)
+
+    def _edit(self, cuts: list[Cut], new: list[bytes]) -> Edit:
+        return edit_to(self._large.edited(as_splices(cuts, [encode_row(each, b"") for each in new]), []))
+
+
+def union(sets: Iterable[SetView]) -> list[bytes]:
     """Returns the members that are in any of the sets, ascending by their bytes.
 
     O(m log m), if the sets have m members together.
@@ -90,12 +144,12 @@ def union(sets: Iterable[PackedSet]) -> list[bytes]:
     return sorted(set().union(*[stored.page() for stored in sets]))
 
 
-def difference(sets: list[PackedSet]) -> list[bytes]:
+def difference(sets: list[SetView]) -> list[bytes]:
     """Returns the members of the first set that no other has, ascending. Costs as much as `union`."""
     return sorted(set(sets[0].page()).difference(*[stored.page() for stored in sets[1:]]))
 
 
-def intersection(sets: Collection[PackedSet]) -> list[bytes]:
+def intersection(sets: Collection[SetView]) -> list[bytes]:
     """Returns the members common to one or more sets, ascending by their bytes.
 
     O(log n) in each set for each member of the smallest one.

@@ -1,10 +1,15 @@
 """Sorted sets: members with scores, such as the posts of a feed with their times.
 
+A small sorted set has these columns:
+
     scores        float64 * count  ascending
     fingerprints  uint8 * count    the last byte of each member's CRC-32, by which members are found
     members       packed strings   those with equal scores ascending by their bytes
 
 A row is an index into these columns, and so a rank: row 0 has the lowest score.
+
+A large one has two trees. ROWS maps each member to its score, and the keys of ORDER are each score followed by
+its member. Scores are encoded so that their bytes sort like the numbers.
 """
 
 from __future__ import annotations
@@ -18,13 +23,21 @@ from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
 
 from cacheservice.errors import CounterOverflow, FailedPrecondition
-from cacheservice.node.collections.edit import Cut, Edit, Part, alters, growth, merged, spliced, trim_to
-from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SORTED_SET, parse_header
+from cacheservice.limits import MAX_EDITED_ELEMENTS
+from cacheservice.node.collections.edit import Cut, Edit, Part, alters, edit_to, growth, merged, spliced, trim_to
+from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SORTED_SET, check_kind, parse_header
+from cacheservice.node.collections.large import Large, check_edited, read_rows
 from cacheservice.node.collections.numbers import float64_at
 from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD, PackedStrings
+from cacheservice.node.collections.tree import Splice, decode_rows, encode_row, find, rows_between, updates
 
 SCORE_BYTES: Final = 8
 _pack_score: Final = Struct("=d").pack
+_BIG_ENDIAN: Final = Struct(">d")
+_INVERTED: Final = bytes(range(255, -1, -1))
+_WITH_OTHER_SIGN: Final = [bytes((number ^ 0x80,)) for number in range(256)]
+_AFTER_ALL: Final = b"\xff"
+"""Sorts after every member, since those are UTF-8."""
 _MAX_WHOLE: Final = 2.0**64
 """Integer scores below this are counts, ids or times, whose sums must be exact."""
 
@@ -53,42 +66,29 @@ class ScoreRange(NamedTuple):
     without_high: bool = False
 
 
-class PackedSortedSet:
-    """A view of an encoded sorted set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES; no score is NaN.
+class SortedSetView:
+    """A view of a sorted set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES; no score is NaN.
 
-    It is immutable: a write returns an Edit, or None if nothing changes. Applying the edit copies the set
-    once.
-
-    In the methods' costs, n is the number of members. A member lookup is O(n) with a small constant, as it
-    scans one-byte fingerprints: 1 us among 1,000 members, and 15 us among 20,000.
+    It is immutable: a write returns an Edit, or None if nothing changes. In the methods' costs, n is the number
+    of members. A large set raises CollectionTooLarge if an operation concerns too many of them.
     """
 
-    __slots__ = ("_fingerprints", "_members", "_packed", "_scores", "size")
+    __slots__ = ("size",)
 
-    def __init__(self, packed: bytes = b"", start: int = 0) -> None:
-        """Opens the sorted set at offset `start`; it is empty if `packed` ends there. O(1).
-
-        Raises WrongKind if the data is not a sorted set.
-        """
-        packed, scores, _, size = parse_header(packed, start, SORTED_SET)
-        fingerprints = scores + SCORE_BYTES * size
+    def __init__(self, size: int) -> None:
         self.size = size
-        self._packed = packed
-        self._scores = scores
-        self._fingerprints = fingerprints
-        self._members = PackedStrings(packed, fingerprints + size, size)
 
     def scores_of(self, members: Collection[bytes]) -> list[float | None]:
         """Returns the score of each member, None if it is absent. One lookup per member."""
-        return [None if row < 0 else self.score_at(row) for row in self._find(members)]
+        raise NotImplementedError
 
     def score_at(self, rank: int) -> float:
-        """Returns the score of the member with this rank; 0 <= rank < size. O(1)."""
-        return float64_at(self._packed, self._scores + SCORE_BYTES * rank)
+        """Returns the score of the member with this rank; 0 <= rank < size."""
+        raise NotImplementedError
 
     def member_at(self, rank: int) -> bytes:
-        """Returns the member with this rank; 0 <= rank < size. O(1)."""
-        return self._members[rank]
+        """Returns the member with this rank; 0 <= rank < size."""
+        raise NotImplementedError
 
     def ranks_of(self, members: Collection[bytes], *, descending: bool = False) -> list[int | None]:
         """Returns the rank of each member, None if it is absent. One lookup per member.
@@ -124,12 +124,18 @@ class PackedSortedSet:
 
     def ranks_between(self, scores: ScoreRange) -> range:
         """Returns the ranks of the members in the score range. O(log n)."""
-        start = self._bisect(scores.low, 0, after_equal=scores.without_low)
-        return range(start, self._bisect(scores.high, start, after_equal=not scores.without_high))
+        raise NotImplementedError
 
     def count_before(self, member: bytes) -> int:
         """Returns the number of members with lesser bytes, provided that all scores are equal. O(log n)."""
-        return self._members.place(member, 0, self.size)
+        raise NotImplementedError
+
+    def page(self, after: bytes, limit: int) -> Scored:
+        """Returns up to `limit` members that follow the member `after`, ascending by their bytes.
+
+        Paging returns every member that stays in the set throughout, however its score changes.
+        """
+        raise NotImplementedError
 
     def add(
         self, scores: Mapping[bytes, float], rule: AddRule = AddRule.ALWAYS, *, keep: int = 0
@@ -139,6 +145,91 @@ class PackedSortedSet:
         A positive `keep` trims the set to that many highest scores, a negative one to the lowest. Each member
         costs one lookup, and O(log n) to find its new rank.
         """
+        raise NotImplementedError
+
+    def increment(self, deltas: Mapping[bytes, float], *, keep: int = 0) -> tuple[Edit | None, list[float]]:
+        """Adds to the scores of members, or to 0 if they are absent. Returns the edit and the sums.
+
+        `keep` and the cost are as for `add`, but each member is found twice. Raises FailedPrecondition if an
+        infinite score would meet its opposite, and CounterOverflow if a double cannot hold a sum.
+        """
+        old = self.scores_of(deltas)
+        scores = {member: _sum(old[index] or 0.0, deltas[member]) for index, member in enumerate(deltas)}
+        return self.add(scores, keep=keep)[0], list(scores.values())
+
+    def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
+        """Removes the members. Returns the edit, and how many existed. One lookup per member."""
+        raise NotImplementedError
+
+    def remove_ranks(
+        self, start: int = 0, stop: int | None = None, *, descending: bool = False
+    ) -> tuple[Edit | None, int]:
+        """Removes the members with ranks in [start, stop). Returns the edit and the number removed."""
+        rows = self._ranks(start, stop, descending)
+        return self._without(rows[::-1] if descending else rows)
+
+    def remove_scores(self, scores: ScoreRange) -> tuple[Edit | None, int]:
+        """Removes the members in the score range. Returns the edit and the number removed."""
+        return self._without(self.ranks_between(scores))
+
+    def _ranks(self, start: int, stop: int | None, descending: bool) -> range:
+        rows = range(self.size)
+        return (rows[::-1] if descending else rows)[start:stop]
+
+    def _find(self, members: Collection[bytes]) -> list[int]:
+        """Returns the row of each member, -1 for those that are absent."""
+        raise NotImplementedError
+
+    def _read(self, rows: range, scored: bool = True) -> Scored:
+        """Returns the members in `rows` (step 1 or -1) and, if `scored`, their scores."""
+        raise NotImplementedError
+
+    def _without(self, rows: range) -> tuple[Edit | None, int]:
+        raise NotImplementedError
+
+
+class PackedSortedSet(SortedSetView):
+    """A small sorted set. Applying an edit copies it once.
+
+    A member lookup is O(n) with a small constant, as it scans one-byte fingerprints: 1 us among 1,000 members.
+    """
+
+    __slots__ = ("_fingerprints", "_members", "_packed", "_scores")
+
+    def __init__(self, packed: bytes = b"", start: int = 0) -> None:
+        """Opens the sorted set at offset `start`; it is empty if `packed` ends there. Raises WrongKind."""
+        packed, scores, _, size = parse_header(packed, start, SORTED_SET)
+        fingerprints = scores + SCORE_BYTES * size
+        super().__init__(size)
+        self._packed = packed
+        self._scores = scores
+        self._fingerprints = fingerprints
+        self._members = PackedStrings(packed, fingerprints + size, size)
+
+    def scores_of(self, members: Collection[bytes]) -> list[float | None]:
+        return [None if row < 0 else self.score_at(row) for row in self._find(members)]
+
+    def score_at(self, rank: int) -> float:
+        return float64_at(self._packed, self._scores + SCORE_BYTES * rank)
+
+    def member_at(self, rank: int) -> bytes:
+        return self._members[rank]
+
+    def ranks_between(self, scores: ScoreRange) -> range:
+        start = self._bisect(scores.low, 0, after_equal=scores.without_low)
+        return range(start, self._bisect(scores.high, start, after_equal=not scores.without_high))
+
+    def count_before(self, member: bytes) -> int:
+        return self._members.place(member, 0, self.size)
+
+    def page(self, after: bytes, limit: int) -> Scored:
+        members, scores = self.by_rank()
+        rows = sorted([(member, scores[row]) for row, member in enumerate(members) if member > after])[:limit]
+        return [row[0] for row in rows], [row[1] for row in rows]
+
+    def add(
+        self, scores: Mapping[bytes, float], rule: AddRule = AddRule.ALWAYS, *, keep: int = 0
+    ) -> tuple[Edit | None, int, int]:
         new: list[tuple[float, bytes]] = []
         cuts: list[Cut] = []
         rows = self._find(scores)
@@ -155,31 +246,9 @@ class PackedSortedSet:
             cuts.append((place, place, 1))
         return self._edit(*trim_to(merged(cuts), new, self.size, keep)), len(new) - moved, moved
 
-    def increment(self, deltas: Mapping[bytes, float], *, keep: int = 0) -> tuple[Edit | None, list[float]]:
-        """Adds to the scores of members, or to 0 if they are absent. Returns the edit and the sums.
-
-        `keep` and the cost are as for `add`, but each member is found twice. Raises FailedPrecondition if an
-        infinite score would meet its opposite, and CounterOverflow if a double cannot hold a sum.
-        """
-        old = self.scores_of(deltas)
-        scores = {member: _sum(old[index] or 0.0, deltas[member]) for index, member in enumerate(deltas)}
-        return self.add(scores, keep=keep)[0], list(scores.values())
-
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
-        """Removes the members. Returns the edit, and how many existed. One lookup per member."""
         rows = {row for row in self._find(members) if row >= 0}
         return self._edit(merged([(row, row + 1, 0) for row in rows]), []), len(rows)
-
-    def remove_ranks(
-        self, start: int = 0, stop: int | None = None, *, descending: bool = False
-    ) -> tuple[Edit | None, int]:
-        """Removes the members with ranks in [start, stop). Returns the edit and the number removed. O(1)."""
-        rows = self._ranks(start, stop, descending)
-        return self._without(rows[::-1] if descending else rows)
-
-    def remove_scores(self, scores: ScoreRange) -> tuple[Edit | None, int]:
-        """Removes the members in the score range. Returns the edit and the number removed. O(log n)."""
-        return self._without(self.ranks_between(scores))
 
     def _without(self, rows: range) -> tuple[Edit | None, int]:
         return self._edit([(rows.start, rows.stop, 0)] if rows else [], []), len(rows)
@@ -202,7 +271,6 @@ class PackedSortedSet:
         return Edit(self._packed, parts)
 
     def _find(self, members: Collection[bytes]) -> list[int]:
-        """Returns the row of each member, -1 for those that are absent."""
         if len(members) >= BULK_LOOKUP_THRESHOLD:
             rows = dict(zip(self._members.slice(0, self.size), range(self.size), strict=True))
             return [rows.get(member, -1) for member in members]
@@ -235,12 +303,7 @@ class PackedSortedSet:
                 high = middle
         return low
 
-    def _ranks(self, start: int, stop: int | None, descending: bool) -> range:
-        rows = range(self.size)
-        return (rows[::-1] if descending else rows)[start:stop]
-
     def _read(self, rows: range, scored: bool = True) -> Scored:
-        """Returns the members in `rows` (step 1 or -1) and, if `scored`, their scores."""
         if not rows:
             return [], []  # Its start may be beyond its stop; see findings/mypyc-reversed-slice.sh.
         start, stop, descending = rows.start, rows.stop, rows.step < 0
@@ -253,6 +316,125 @@ class PackedSortedSet:
             members.reverse()
             scores.reverse()
         return members, scores
+
+
+class LargeSortedSet(SortedSetView):
+    """A large sorted set. A member lookup is O(log n), and so is the removal of each member of a range."""
+
+    __slots__ = ("_large", "_max_bytes")
+
+    def __init__(self, large: Large, max_bytes: int) -> None:
+        """Reads are limited to `max_bytes`. Raises WrongKind."""
+        check_kind(large.kind, SORTED_SET)
+        super().__init__(large.rows.count)
+        self._large = large
+        self._max_bytes = max_bytes
+
+    def scores_of(self, members: Collection[bytes]) -> list[float | None]:
+        found = [find(self._large.rows, member)[1] for member in members]
+        return [None if score is None else decode_score(score) for score in found]
+
+    def score_at(self, rank: int) -> float:
+        return self._read(range(rank, rank + 1))[1][0]
+
+    def member_at(self, rank: int) -> bytes:
+        return self._read(range(rank, rank + 1), False)[0][0]
+
+    def ranks_between(self, scores: ScoreRange) -> range:
+        low, high = encode_score(scores.low), encode_score(scores.high)
+        start = find(self._large.order, low + _AFTER_ALL if scores.without_low else low)[0]
+        stop = find(self._large.order, high if scores.without_high else high + _AFTER_ALL)[0]
+        return range(start, max(start, stop))
+
+    def count_before(self, member: bytes) -> int:
+        return find(self._large.rows, member)[0]
+
+    def page(self, after: bytes, limit: int) -> Scored:
+        start = find(self._large.rows, after + b"\0")[0]
+        members, scores = read_rows(self._large.rows, start, min(self.size, start + limit), self._max_bytes)
+        return members, [decode_score(score) for score in scores]
+
+    def add(
+        self, scores: Mapping[bytes, float], rule: AddRule = AddRule.ALWAYS, *, keep: int = 0
+    ) -> tuple[Edit | None, int, int]:
+        check_edited(len(scores))
+        large = self._large
+        rows: list[Splice] = []
+        order: dict[bytes, bytes | None] = {}
+        moved = 0
+        for member in sorted(scores):
+            row, old = find(large.rows, member)
+            if _is_written(rule, None if old is None else decode_score(old), scores[member]):
+                new = encode_score(scores[member])
+                rows.append((row, row if old is None else row + 1, encode_row(member, new)))
+                order[new + member] = b""
+                if old is not None:
+                    order[old + member] = None
+                    moved += 1
+        if rows:
+            large = large.edited(rows, updates(large.order, order))
+        excess = large.rows.count - abs(keep)
+        if keep and excess > 0:
+            large = _without_ranks(large, 0, excess) if keep > 0 else _without_ranks(large, -keep, large.rows.count)
+        return None if large is self._large else edit_to(large), len(rows) - moved, moved
+
+    def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
+        check_edited(len(members))
+        large = self._large
+        rows: list[Splice] = []
+        order: dict[bytes, bytes | None] = {}
+        for member in sorted(set(members)):
+            row, old = find(large.rows, member)
+            if old is not None:
+                rows.append((row, row + 1, b""))
+                order[old + member] = None
+        return edit_to(large.edited(rows, updates(large.order, order))) if rows else None, len(rows)
+
+    def _without(self, rows: range) -> tuple[Edit | None, int]:
+        return edit_to(_without_ranks(self._large, rows.start, rows.stop)) if rows else None, len(rows)
+
+    def _find(self, members: Collection[bytes]) -> list[int]:
+        ranks: list[int] = []
+        for member in members:
+            score = find(self._large.rows, member)[1]
+            ranks.append(-1 if score is None else find(self._large.order, score + member)[0])
+        return ranks
+
+    def _read(self, rows: range, scored: bool = True) -> Scored:
+        if not rows:
+            return [], []
+        start, stop = (rows.stop + 1, rows.start + 1) if rows.step < 0 else (rows.start, rows.stop)
+        keys = read_rows(self._large.order, start, stop, self._max_bytes)[0]
+        if rows.step < 0:
+            keys.reverse()
+        return [key[SCORE_BYTES:] for key in keys], [decode_score(key) for key in keys] if scored else []
+
+
+def _without_ranks(large: Large, start: int, stop: int) -> Large:
+    """Removes a range of members one by one or, if few remain, lists those anew."""
+    order, count = large.order, large.order.count
+    if count - (stop - start) < min(stop - start, MAX_EDITED_ELEMENTS):
+        kept = decode_rows(rows_between(order, 0, start) + rows_between(order, stop, count))[0]
+        members = sorted([(key[SCORE_BYTES:], key[:SCORE_BYTES]) for key in kept])
+        rows = [(0, count, b"".join([encode_row(member, score) for member, score in members]))]
+    else:
+        check_edited(stop - start)
+        removed = decode_rows(rows_between(order, start, stop))[0]
+        rows = updates(large.rows, {key[SCORE_BYTES:]: None for key in removed})
+    return large.edited(rows, [(start, stop, b"")])
+
+
+def encode_score(score: float) -> bytes:
+    """Returns eight bytes that sort like the scores. -0.0 becomes 0.0."""
+    raw: bytes = _BIG_ENDIAN.pack(score + 0.0)
+    return raw.translate(_INVERTED) if raw[0] & 0x80 else _WITH_OTHER_SIGN[raw[0]] + raw[1:]
+
+
+def decode_score(key: bytes) -> float:
+    """Returns the score that `key` begins with."""
+    is_positive = key[0] & 0x80
+    score: float = _BIG_ENDIAN.unpack_from(key if is_positive else key[:SCORE_BYTES].translate(_INVERTED))[0]
+    return -score if is_positive else score
 
 
 def _sum(score: float, delta: float) -> float:

@@ -16,10 +16,16 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.node.collections.edit import Edit, Part
-from cacheservice.node.collections.encoding import has_expiring_fields
-from cacheservice.node.collections.hashes import PackedHash
+from cacheservice.node.collections.encoding import has_expiring_fields, is_large
+from cacheservice.node.collections.forms import UNLIMITED, open_hash
+from cacheservice.node.collections.hashes import HashView
+from cacheservice.node.collections.large import large_in
+from cacheservice.node.collections.lists import LargeList, ListView, PackedList
 from cacheservice.node.collections.numbers import uint16_at
-from cacheservice.store import Entry, Packed, pack, unpack
+from cacheservice.node.collections.sets import LargeSet, PackedSet, SetView
+from cacheservice.node.collections.sorted_sets import LargeSortedSet, PackedSortedSet, SortedSetView
+from cacheservice.store import Entry, Packed, is_collection, pack, unpack
+from cacheservice.store import value_start as value_start_of
 
 MAX_IDS: Final = 1_000
 """Number of writes whose ids are remembered with a collection."""
@@ -32,7 +38,7 @@ _DIGEST: Final = Struct("=Q")
 _TIME: Final = Struct("=I")
 _ID_BYTES: Final = _DIGEST.size + _TIME.size
 MAX_IDS_BYTES: Final = _COUNT_BYTES + _ID_BYTES * MAX_IDS
-"""Maximum size of a collection's request ids, which do not count towards its size limit."""
+"""Maximum size of a collection's request ids."""
 NO_IDS: Final = _COUNT.pack(0)
 """Prefix of a stored collection without request ids."""
 
@@ -42,6 +48,14 @@ def start_of(packed: bytes, value_start: int) -> int:
     if value_start == len(packed):
         return value_start
     return value_start + _COUNT_BYTES + _ID_BYTES * uint16_at(packed, value_start)
+
+
+def summary_start(packed: bytes) -> int:
+    """Returns the offset of the summary in a large collection's entry; 0 for any other entry."""
+    if not is_collection(packed):
+        return 0
+    start = start_of(packed, value_start_of(packed))
+    return start if is_large(packed, start) else 0
 
 
 def find_id(packed: bytes, start: int, end: int, digest: int) -> int:
@@ -56,7 +70,7 @@ def find_id(packed: bytes, start: int, end: int, digest: int) -> int:
 
 def _has_rows(packed: bytes, start: int, now: int) -> bool:
     if has_expiring_fields(packed, start):
-        return PackedHash(packed, start, now=now).has_fields()
+        return open_hash(packed, start, now).has_fields()
     return start < len(packed)
 
 
@@ -69,6 +83,8 @@ class StoredCollection:
     __slots__ = (
         "_ids",
         "entry_version",
+        "large",
+        "max_bytes",
         "now",
         "packed",
         "random",
@@ -79,10 +95,14 @@ class StoredCollection:
     )
 
     def __init__(
-        self, packed: bytes, value_start: int, version: int, now: int, random: Random, ttl_ms: int = 0
+        self, packed: bytes, value_start: int, version: int, now: int, random: Random, ttl_ms: int = 0, max_bytes: int = UNLIMITED
     ) -> None:
         """The entry's value begins at `value_start`. `now` is in ms since 1970."""
         self.packed = packed
+        self.large = large_in(packed)
+        """The contents, if the collection is large."""
+        self.max_bytes = max_bytes
+        """The most that one operation may read of a large collection."""
         self.value_start = value_start
         self.start = start_of(packed, value_start)
         self.entry_version = version
@@ -94,6 +114,26 @@ class StoredCollection:
         self.random = random
         """Random number generator for operations that sample members."""
         self._ids = min(value_start + _COUNT_BYTES, self.start)
+
+    def as_sorted_set(self) -> SortedSetView:
+        """Like the next three methods, it raises WrongKind for another kind of collection."""
+        large = self.large
+        return PackedSortedSet(self.packed, self.start) if large is None else LargeSortedSet(large, self.max_bytes)
+
+    def as_hash(self) -> HashView:
+        return open_hash(self.packed, self.start, self.now, self.max_bytes)
+
+    def as_list(self) -> ListView:
+        large = self.large
+        return PackedList(self.packed, self.start) if large is None else LargeList(large, self.max_bytes)
+
+    def as_set(self) -> SetView:
+        large = self.large
+        return PackedSet(self.packed, self.start) if large is None else LargeSet(large, self.max_bytes)
+
+    def unchanged(self) -> Edit:
+        """Returns an edit that keeps the contents, for a write of the entry's other fields."""
+        return Edit(self.packed, [(self.start, len(self.packed))], self.large)
 
     def is_duplicate(self, request_id: bytes) -> bool:
         """Whether a write with this request id was applied recently, so that a retry must be skipped."""
@@ -165,7 +205,7 @@ def expire_with_fields(entry: Entry, packed: bytes, start: int, now: int, wall_m
     entry.load_ms = 0
     if not has_expiring_fields(packed, start):
         return False
-    ttl_ms = PackedHash(packed, start, now=wall_ms).longest_ttl_ms()
+    ttl_ms = open_hash(packed, start, wall_ms).longest_ttl_ms()
     if not ttl_ms or 0 < entry.expires <= now + ttl_ms:
         return False
     entry.load_ms = entry.expires - now - ttl_ms if entry.expires else _NO_OWN_EXPIRY

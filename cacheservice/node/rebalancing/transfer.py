@@ -7,14 +7,18 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequen
 from functools import partial
 from typing import TypeVar
 
-from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import Change
-from cacheservice.node.rebalancing.plan import batches
+from cacheservice.node.collections.large import large_in, with_deltas
+from cacheservice.node.collections.parts import parts_of
+from cacheservice.node.collections.stored import summary_start
+from cacheservice.node.operations import NO_BASE, Change, contents_in
+from cacheservice.node.rebalancing.pacer import Pacer
+from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES, batches
+from cacheservice.node.replication.large_copies import LargeCopies
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -23,8 +27,6 @@ KEYS_PER_COMPARISON = 1_000
 BATCHES_IN_FLIGHT = 2
 """Number of batches in flight to one node: while it stores one, the next is prepared."""
 COMPARISON_BYTES = 50
-MIN_PAUSE_MS = 10
-"""Time by which the transfer may run ahead of its rate: a shorter sleep takes much longer than asked for."""
 TIMEOUT_MS = 2_000
 
 
@@ -35,8 +37,8 @@ class Transfer:
         self,
         shard: Shard,
         transport: Transport,
-        clock: Clock,
-        bytes_per_second: int,
+        pacer: Pacer,
+        copies: LargeCopies,
         agreement: Agreement,
         in_flight: InFlight,
         add_hint: Callable[[str], None],
@@ -48,15 +50,28 @@ class Transfer:
         """Number of entries and tombstones that other nodes have accepted."""
         self._shard = shard
         self._transport = transport
-        self._clock = clock
-        self._bytes_per_ms = bytes_per_second / 1_000
-        self._free_at = 0.0
+        self._pace = pacer.sent
+        self._copies = copies
 
-    async def send(self, node_id: str, changes: Iterable[Change], term: int, *, if_room: bool) -> list[str]:
+    async def send(self, node_id: str, changes: Sequence[Change], term: int, *, if_room: bool) -> list[str]:
         """Sends the node entries that were read in `term`, and returns the keys that it did not accept.
 
         With `if_room`, it accepts only entries that evict nothing.
         """
+        if not contents_in(changes):
+            return await self._send_unchanged(node_id, changes, term, if_room=if_room)
+        inline = (_with_contents(each) for each in changes if contents_in((each,)) <= MAX_BATCH_BYTES)
+        refused = await self._send_unchanged(node_id, inline, term, if_room=if_room)
+        for change in [each for each in changes if contents_in((each,)) > MAX_BATCH_BYTES]:
+            if await self._copies.stage(node_id, change.key, if_room=if_room):
+                refused += await self._send_unchanged(node_id, [change], term, if_room=if_room)
+            else:
+                refused.append(change.key)
+        return refused
+
+    async def _send_unchanged(
+        self, node_id: str, changes: Iterable[Change], term: int, *, if_room: bool
+    ) -> list[str]:
         outgoing = ((self._unchanged(batch), size) for batch, size in batches(changes))
         return await self._send_all(node_id, outgoing, term, if_room=if_room)
 
@@ -124,6 +139,10 @@ class Transfer:
                 self._agreement.lateness.handed_off(node_id, is_taken=False)
                 await self._pace(size)
                 raise
+            if NO_BASE in held:
+                for change, version in zip(batch, held, strict=True):
+                    if version == NO_BASE:
+                        self._add_hint(change.key)
             if any(held):
                 self._agreement.lateness.handed_off(node_id, is_taken=True)
             self.accepted += len(held) - held.count(0)
@@ -174,13 +193,14 @@ class Transfer:
                 self._add_hint(change.key)
         return [change for change in changes if change.key not in unconfirmed]
 
-    async def _pace(self, size: int) -> None:
-        """Counts `size` bytes as sent, and waits until the rate has covered all earlier ones."""
-        now = self._clock.now_ms()
-        begins = max(float(now), self._free_at)
-        self._free_at = begins + size / self._bytes_per_ms
-        if begins - now >= MIN_PAUSE_MS:
-            await asyncio.sleep((begins - now) / 1_000)
+
+def _with_contents(change: Change) -> Change:
+    """Returns the change of a large collection with a delta that builds it; any other as it is."""
+    packed = change.packed if contents_in((change,)) else None
+    large = None if packed is None else large_in(packed)
+    if packed is None or large is None:
+        return change
+    return change.with_entry(with_deltas(packed, summary_start(packed), next(parts_of(large, large.memory))))
 
 
 def _check_durable(node_id: str, versions: list[int]) -> None:

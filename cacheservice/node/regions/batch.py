@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
 from cacheservice.node.region_messages import BATCH_BYTES, BATCH_RECORDS
@@ -25,8 +26,8 @@ def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
 
 
 def may_leave(shard: Shard, key: str, packed: Packed) -> bool:
-    """Whether no flush covers the entry. In another region it would get a version above that flush."""
-    return not (
+    """Whether the entry is no large collection, and no flush covers it, which it would escape elsewhere."""
+    return not summary_start(packed) and not (
         shard.range_tombstones.ramps
         and shard.range_tombstones.flushed_by(key, tags_of(packed), source_version_of(packed))
     )

@@ -27,14 +27,17 @@ from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Transport
+from cacheservice.node.collections.large import large_in
+from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrites, Listed
-from cacheservice.node.shard import merging
+from cacheservice.node.replication.large_copies import LargeCopies
+from cacheservice.node.shard import large, merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import Entry, pack
+from cacheservice.store import Entry, Packed, pack
 
 _log = logging.getLogger(__name__)
 
@@ -61,6 +64,7 @@ class Reconciliation:
         ownership: Ownership,
         forked: ForkedWrites,
         transfer: Transfer,
+        copies: LargeCopies,
     ) -> None:
         self._node_id = node_id
         self._shard = shard
@@ -69,6 +73,7 @@ class Reconciliation:
         self._ownership = ownership
         self._forked = forked
         self._transfer = transfer
+        self._copies = copies
         self._diverged_at = 0
         """The version from which the cluster lacks this node's writes; 0 if it has them all."""
         self._lists: list[dict[str, Listed]] = []
@@ -191,7 +196,19 @@ class Reconciliation:
         for batch, size in batches(changes):
             for primary, offers in self._by_primary(batch).items():
                 timeout_ms = timeout_for_size_ms(TIMEOUT_MS, size)
-                await self._transport.offer(primary, offers, kind=kind, timeout_ms=timeout_ms)
+                if others := [each for each in offers if not _is_large(each)]:
+                    await self._transport.offer(primary, others, kind=kind, timeout_ms=timeout_ms)
+                for offer in filter(_is_large, offers):
+                    staged = await self._staged(primary, offer, kind)
+                    await self._transport.offer(primary, [staged], kind=kind, timeout_ms=TIMEOUT_MS)
+
+    async def _staged(self, primary: str, offer: Change, kind: OfferKind) -> Change:
+        """Sends a large collection ahead of its offer. One that does not fit is offered as a deletion."""
+        entry = offer.entry
+        if entry is None or await self._copies.stage(primary, offer.key, if_room=kind is OfferKind.COPIES):
+            return offer
+        entry.value, entry.collection, entry.absent, entry.load_ms = b"", False, True, 0
+        return Change.of(offer.key, entry)
 
     def _by_primary(self, changes: Iterable[Change]) -> dict[str, list[Change]]:
         """Groups the changes by the other nodes that are their primaries. Raises PeerUnreachable."""
@@ -326,7 +343,8 @@ class Reconciliation:
 
     def _replace(self, key: str, entry: Entry | None, is_fork: bool) -> Change:
         """Stores the other side's entry under a new version, or deletes the key."""
-        shard, now, version, stored = self._shard, self._clock.now_ms(), self._shard.next_version(), None
+        shard, now, version = self._shard, self._clock.now_ms(), self._shard.next_version()
+        change = None
         if entry is not None and not entry.absent:
             written = self._written(key, entry)
             flush = shard.range_tombstones.flushed_by(key, entry.tags, written)
@@ -336,11 +354,27 @@ class Reconciliation:
                 entry.source_version = written  # It would escape the flush.
             entry.version = version
             with suppress(ResourceExhausted):
-                stored = shard.put(key, version, pack(entry))
-        if stored is None:
+                change = self._put(key, version, pack(entry))
+        if change is None:
             shard.remove(key, version)
+            change = Change(key, version, None)
         shard.completions.lose(key, version, now)
-        return Change(key, version, stored, completions=shard.completions.unchanged(key, now))
+        change.attach(shard.completions.unchanged(key, now))
+        return change
+
+    def _put(self, key: str, version: int, packed: Packed) -> Change | None:
+        """Stores an offered entry. Returns None for a large collection whose parts are not here."""
+        shard = self._shard
+        if not summary_start(packed):
+            return Change(key, version, shard.put(key, version, packed))
+        entry = large.resolved(shard, Change(key, version, packed)).packed
+        contents = None if entry is None else large_in(entry)
+        return None if entry is None or contents is None else large.put(shard, key, entry, contents)
+
+
+def _is_large(change: Change) -> bool:
+    packed = None if change.compressed is not None else change.packed
+    return packed is not None and summary_start(packed) > 0
 
 
 def _valid_at(entry: Entry) -> int:

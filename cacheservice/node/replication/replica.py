@@ -10,11 +10,11 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.observer import CommitObserver
-from cacheservice.node.operations import CHECK, WRITE, Change, bytes_in
+from cacheservice.node.operations import CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.replicator import Replicator
-from cacheservice.node.shard import merging, transactions
+from cacheservice.node.shard import large, merging, transactions
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import source_version_of
@@ -99,8 +99,7 @@ class Replica:
     def _merge(self, changes: Sequence[Change]) -> list[int]:
         if not self._ownership.is_stable and self._has_offers():
             return [self._merge_or_postpone(change) for change in changes]
-        self._discard_unacknowledged(changes)
-        return merging.merge_many(self._shard, changes)
+        return merging.merge_many(self._shard, self._discard_unacknowledged(changes))
 
     def _merge_group(self, changes: list[Change], sender: str) -> list[int]:
         """Merges changes with the same mark: all or none, if they have one and this node may take over."""
@@ -110,7 +109,9 @@ class Replica:
         if self._node_id != in_sync[-1]:
             keys = [change.key for change in changes]
             self._shard.unconfirmed.receive(sender, mark.version, keys, mark.confirmed_below)
-        self._discard_unacknowledged(changes)
+        changes = transactions.resolved(self._shard, changes)
+        if all(change.kind != UNRESOLVED for change in changes):
+            self._discard_unacknowledged(changes)
         return transactions.merge(self._shard, changes)
 
     def _merge_or_postpone(self, change: Change) -> int:
@@ -125,13 +126,15 @@ class Replica:
         if is_old and not (ownership.is_strict(key) or self._node_id in ownership.holders(key).in_sync):
             self._replicator.hints.add(key)
             return change.version
-        self._discard_unacknowledged((change,))
-        return merging.merge(self._shard, change)
+        return merging.merge(self._shard, self._discard_unacknowledged((change,))[0])
 
-    def _discard_unacknowledged(self, changes: Sequence[Change]) -> None:
-        """Lets the primary's state replace an unacknowledged write of an earlier term."""
+    def _discard_unacknowledged(self, changes: Sequence[Change]) -> Sequence[Change]:
+        """Lets the primary's state replace an unacknowledged write of an earlier term.
+
+        Returns the changes to merge, in which a large collection no longer needs the discarded one.
+        """
         first_version = self._ownership.first_version
-        for change in changes:
+        for row, change in enumerate(changes):
             if change.version >= first_version or change.kind == CHECK:
                 continue
             held = self._shard.version(change.key)
@@ -141,7 +144,12 @@ class Replica:
                 and not is_same
                 and not self._ownership.holders(change.key).is_merging
             ):
-                self._shard.discard(change.key, is_replaced=True)
+                resolved = large.resolved(self._shard, change)
+                if resolved is not change:
+                    changes = [*changes[:row], resolved, *changes[row + 1 :]]
+                if resolved.kind != UNRESOLVED:
+                    self._shard.discard(change.key, is_replaced=True)
+        return changes
 
     def term_began(self, is_new_handoff: bool) -> None:
         """Drops the entries that this node held as a fallback, once their owners have caught up."""
@@ -191,10 +199,18 @@ class Replica:
         if self._shard.disk.refuses(keys):
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
-        self._discard_unacknowledged(changes)
+        changes = self._discard_unacknowledged(changes)
         is_drain = not self._ownership.configuration.is_in_target(sender)
         versions = self.restore(changes, if_room=if_room, is_drain=is_drain)
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
+
+    def stage(self, key: str, part: bytes, sender: str, *, size: int, if_room: bool) -> list[int] | None:
+        """Stages a part of a large collection; see `Transport.stage`. Raises InvalidArgument."""
+        is_first = bool(part) and self._shard.staging.get(key, sender) is None
+        if is_first and if_room and self._ownership.holders(key).targets[:1] == [self._node_id]:
+            self._spare_replicas.make_room(key, size)
+        evicts = not if_room or self._shard.namespaces.awaits_disk(key)
+        return large.stage(self._shard, key, sender, part, size, evicts=evicts)
 
     def restore(
         self, changes: Sequence[Change], *, if_room: bool = True, is_drain: bool = False
@@ -220,7 +236,7 @@ class Replica:
     def _has_room(self, changes: Sequence[Change]) -> bool:
         """Whether all the changes certainly fit into the store without evictions."""
         store = self._shard.store
-        size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes)
+        size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes) + contents_in(changes)
         return len(store.parts) == 1 and store.has_room("", size)
 
     def _accept_one(self, change: Change, *, if_room: bool, is_drain: bool) -> int:

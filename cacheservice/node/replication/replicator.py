@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewReplicas, format_key
@@ -19,9 +19,11 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import CHECK, Change, GroupMark, bytes_in
+from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, Change, GroupMark, bytes_in
+from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.hints import Hints
+from cacheservice.node.replication.large_copies import LargeCopies
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
@@ -56,6 +58,8 @@ class _Write:
         self.groups: _Groups | None = None
         self.must_restart = False
         """Whether a replica needs the present state of a key that may only travel with its group."""
+        self.baseless: dict[tuple[str, str], None] = {}
+        """The replicas and keys that lack the base of a large collection. The write restarts once they have it."""
         self.takeover: Takeover | None = None
         self.is_taken_over = False
         self.delivery: Delivery | None = None
@@ -92,6 +96,7 @@ class Replicator:
         ownership: Ownership,
         agreement: Agreement,
         timeout_ms: int,
+        pacer: Pacer,
     ) -> None:
         """A replica is late after `timeout_ms`, or after half of the caller's time."""
         self.failures = 0
@@ -100,6 +105,8 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()
+        self.copies = LargeCopies(shard, transport, ownership, pacer, self.hints, self.replicate)
+        self._lacking: dict[Any, Any] = self.copies.lacking
         self._bytes_in_flight = 0
         self._shard = shard
         self._clock = clock
@@ -174,7 +181,7 @@ class Replicator:
                 write.is_taken_over = True
                 self._fail(write, row, NotReady("another node has taken over the key"))
         write.changes, write.acks = changes, write.acks[: len(changes)]
-        write.groups, write.must_restart = None, False
+        write.groups, write.must_restart, write.baseless = None, False, {}
         self._start(write)
 
     def _start(self, write: _Write) -> None:
@@ -273,18 +280,32 @@ class Replicator:
     def _end_round(self, write: _Write) -> None:
         groups, delivery = write.groups, write.delivery
         assert delivery is not None
-        if groups is not None:
+        if groups is not None and not write.baseless:
             self._resolve_groups(write, groups)
-        if groups is not None and groups.rounds:
+        if groups is not None and groups.rounds and not write.baseless:
             self._send_planned(write, delivery, groups.rounds)
         elif write.may_overtake and delivery.overtaken:
             overtaken = list(delivery.overtaken)
             self._end_delivery(write)
             self._confirm_after(write, overtaken)
         elif write.must_restart:
-            self._restart(write, True)
+            self._restart_with_bases(write)
         else:
             self._finish(write)
+
+    def _restart_with_bases(self, write: _Write) -> None:
+        if not write.baseless:
+            self._restart(write, True)
+            return
+        self._end_delivery(write)
+        baseless = write.baseless
+        for name in list(baseless):
+            self.copies.catch_up(name[0], name[1], partial(self._has_base, write, baseless, name))
+
+    def _has_base(self, write: _Write, baseless: dict[tuple[str, str], None], name: tuple[str, str]) -> None:
+        del baseless[name]
+        if not baseless and write.baseless is baseless and write in self._writes:
+            self._restart(write, True)
 
     def _confirm_after(self, write: _Write, overtaken: list[Delivery]) -> None:
         """Has the replicas confirm the keys again, once the overtaken values have arrived."""
@@ -319,11 +340,22 @@ class Replicator:
     def _send(self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]) -> None:
         term, delivery = self._ownership.term, write.delivery
         assert delivery is not None
+        if self._lacking:
+            changes = self._adapted(write, node_id, rows, changes)
         self.in_flight.add(delivery, node_id, self._transport.lane(node_id, changes), changes)
         timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self._bytes_in_flight)
         sent = self._transport.replicate(node_id, changes, term=term, timeout_ms=timeout_ms)
         request = write.requests[node_id] = reply_to(sent)
         request.when_done(partial(self._on_response, write, delivery, node_id, term, rows, changes))
+
+    def _adapted(self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]) -> list[Change]:
+        """Applies `LargeCopies.adapt`. A replica that confirms an absence in its place is no copy."""
+        adapted: list[Change] = self.copies.adapt(node_id, changes)
+        for position, row in enumerate(rows):
+            count = write.acks[row]
+            if adapted[position].kind == ABSENCE != changes[position].kind and isinstance(count, int):
+                write.acks[row] = count - 1
+        return adapted
 
     def _on_response(
         self,
@@ -355,6 +387,9 @@ class Replicator:
                     write.acks[row] = count + 1
             elif version == NOT_DURABLE:
                 self._not_durable(write, row, node_id)
+            elif version == NO_BASE and not self.copies.is_refused(node_id, change.key):
+                write.baseless[node_id, change.key] = None
+                write.must_restart = True
             elif change.patch is not None or change.kind == CHECK:
                 again.append(row)
             elif self._ownership.is_strict(change.key):

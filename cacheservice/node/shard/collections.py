@@ -13,14 +13,13 @@ from cacheservice.errors import (
 from cacheservice.node.collections.edit import Edit, Part, Patch
 from cacheservice.node.collections.encoding import (
     HASH,
-    check_count,
-    check_size,
     count_in,
     has_expiring_fields,
     kind_at,
     wrong_kind,
 )
-from cacheservice.node.collections.hashes import PackedHash
+from cacheservice.node.collections.forms import fitted
+from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.stored import StoredCollection, pack_collection, start_of, unpack_head
 from cacheservice.node.operations import (
     Change,
@@ -30,7 +29,7 @@ from cacheservice.node.operations import (
     ReadCollection,
     WriteCollection,
 )
-from cacheservice.node.shard import expiry, room
+from cacheservice.node.shard import expiry, large, room
 from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.shard import Shard, is_present
 from cacheservice.store import (
@@ -60,7 +59,7 @@ def read(shard: Shard, operation: ReadCollection, now: int) -> CollectionRead:
 def write(shard: Shard, operation: WriteCollection, now: int) -> tuple[CollectionWritten, Change | None]:
     """Executes a write to a collection; returns its result, and the change to replicate, if any.
 
-    Raises InvalidArgument, WrongKind, CollectionTooLarge or EntryTooLarge, and then has changed nothing.
+    Raises InvalidArgument, WrongKind or ResourceExhausted, and then has changed nothing.
     """
     key = operation.key
     if operation.renews and not operation.ttl_ms and not expiry.expiry_times(shard, key, 0, 0, now)[0]:
@@ -81,15 +80,15 @@ def write(shard: Shard, operation: WriteCollection, now: int) -> tuple[Collectio
         stored = _open(shard, None, now)
     edit, response = operation.write(stored)
     if edit is None and stored.version and (operation.idempotency_key or _sets_ttl(operation, _head(stored))):
-        edit = Edit(stored.packed, [(stored.start, len(stored.packed))])
+        edit = stored.unchanged()
     if edit is None:
         change = None if stored.version else _write_to_missing(shard, operation, stored, now)
         done = _unchanged_result(response, CollectionOutcome.DONE, stored)
         return done, change
-    check_size(edit.size, shard.max_collection_bytes)
+    edit = fitted(edit)
     parts = stored.with_ids(edit.parts, operation.idempotency_key)
     if parts:
-        change, size = _put(shard, operation, stored, parts, now)
+        change, size = _put(shard, operation, stored, parts, edit.large, now)
         return CollectionWritten(
             response, CollectionOutcome.DONE, change.version if size else 0, size
         ), change
@@ -146,7 +145,7 @@ def _write_to_missing(
     outdates_loads = shard.leases.is_held(operation.key) or shard.settling.covers(operation.key)
     if outdates_loads and not operation.lease_token:
         ids = stored.ids_with(b"")
-        return _put(shard, operation, stored, ids, now)[0] if ids else _remove(shard, operation.key)
+        return _put(shard, operation, stored, ids, None, now)[0] if ids else _remove(shard, operation.key)
     if shard.changes.listeners:
         shard.changes.key_changed(operation.key, shard.next_version())
     return None
@@ -159,7 +158,7 @@ def _remove(shard: Shard, key: str) -> Change:
 
 
 def _put(
-    shard: Shard, operation: WriteCollection, stored: StoredCollection, parts: list[Part], now: int
+    shard: Shard, operation: WriteCollection, stored: StoredCollection, parts: list[Part], contents: Large | None, now: int
 ) -> tuple[Change, int]:
     """Stores the new value. Returns the change for the replicas, and the number of rows."""
     key, token = operation.key, operation.lease_token
@@ -170,20 +169,40 @@ def _put(
     head.version, head.collection = version, True
     if old is not None:
         shard.source_versions.inherit(key, head, old.source_version or old.version, now)
-    packed = pack_collection(head, Edit(stored.packed, parts), now, stored.now)
+    packed = pack_collection(head, Edit(stored.packed, parts, contents), now, stored.now)
     start = start_of(packed, value_start(packed))
     size = count_in(packed, start)
-    check_count(size)
     if has_expiring_fields(packed, start) and not has_expiring_fields(stored.packed, stored.start):
         shard.namespaces.check_expiring_fields(key)
-    if len(packed) - start > len(stored.packed) - stored.start or not stored.entry_version:
+    if contents is not None:
+        large.check_write(shard, key, contents, stored.large)
+    if _size(packed, start) > _size(stored.packed, stored.start) or not stored.entry_version:
         # Request ids alone may use the headroom, so that a full queue can be drained.
         room.check_write(shard, key, packed)
+    if contents is not None:
+        return large.put(shard, key, packed, contents), size
     shard.put(key, version, packed)
     change = Change(key, version, packed)
-    if stored.entry_version and shard.makes_deltas:
+    if stored.entry_version and shard.makes_deltas and stored.large is None:
         change.delta = delta(key, packed, parts, stored.entry_version, stored.value_start)
     return change, size
+
+
+def _size(packed: bytes, start: int) -> int:
+    """Returns the size in bytes of the elements of the collection at offset `start`."""
+    contents = large_in(packed)
+    return len(packed) - start if contents is None else contents.rows.size
+
+
+def put_whole(shard: Shard, key: str, head: Entry, value: Edit, now: int) -> Change:
+    """Stores a collection that no operation on its elements has made. `value` includes the request ids."""
+    packed, contents = pack_collection(head, value, now, shard.clock.wall_ms()), value.large
+    if contents is not None:
+        large.check_write(shard, key, contents, large.stored(shard, key))
+    room.check_write(shard, key, packed)
+    if contents is not None:
+        return large.put(shard, key, packed, contents)
+    return Change(key, head.version, shard.put(key, head.version, packed))
 
 
 def _unchanged_result(
@@ -202,7 +221,7 @@ def _open(shard: Shard, packed: bytes | None, now: int) -> StoredCollection:
     if not is_collection(packed):
         raise wrong_kind("value", "collection")
     return StoredCollection(
-        packed, value_start(packed), version_of(packed), wall_ms, shard.random, ttl_of(packed, now)
+        packed, value_start(packed), version_of(packed), wall_ms, shard.random, ttl_of(packed, now), shard.max_response_bytes
     )
 
 
@@ -220,5 +239,5 @@ def next_expiry_ms(stored: StoredCollection) -> int:
     ttl_ms = stored.ttl_ms
     if stored.packed[stored.start] != HASH:
         return ttl_ms
-    field_ms = PackedHash(stored.packed, stored.start, now=stored.now).shortest_ttl_ms()
+    field_ms = stored.as_hash().shortest_ttl_ms()
     return min(ttl_ms, field_ms) if ttl_ms and field_ms else ttl_ms or field_ms

@@ -8,21 +8,19 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
-from cacheservice.errors import InvalidArgument, format_key
-from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.node.collections.edit import Edit, Part, composed
+from cacheservice.errors import CollectionTooLarge, InvalidArgument, format_key
+from cacheservice.limits import MAX_ELEMENTS_AT_ONCE, MAX_TTL_SECONDS
+from cacheservice.node.collections.edit import Edit, Part, composed, edit_to
 from cacheservice.node.collections.encoding import (
-    check_count,
-    check_size,
-    count_in,
     has_expiring_fields,
     kind_at,
     wrong_kind,
 )
-from cacheservice.node.collections.hashes import PackedHash
+from cacheservice.node.collections.forms import fitted, to_packed
+from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, start_of, unpack_head
 from cacheservice.node.operations import Transaction
-from cacheservice.node.shard import expiry, reading
+from cacheservice.node.shard import expiry, large, reading
 from cacheservice.node.shard.collections import next_expiry_ms
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
@@ -48,6 +46,12 @@ class Item:
         """Offset of the value in `data`."""
         self.parts = parts
         """For a collection, `data` in terms of the stored entry, from which replicas get a patch."""
+
+    @property
+    def size(self) -> int:
+        """Size in a message to a replica, at most, in bytes."""
+        contents = large_in(self.data)
+        return len(self.data) + (0 if contents is None else contents.pending_bytes)
 
     def has_expiring_fields(self) -> bool:
         return self.kind == "hash" and has_expiring_fields(self.data, start_of(self.data, self.start))
@@ -98,8 +102,7 @@ class Keyspace:
         absence = 0 if self.kind(key) else self._shard.absences.number_of(key)
         fields = 0
         if self.kind(key) == "hash":
-            stored = self.collection(key)
-            fields = PackedHash(stored.packed, stored.start, now=stored.now).size
+            fields = self.collection(key).as_hash().size
         return xxh3_64_intdigest(b"%d %d %d %d" % (self._shard.term, self.version(key), fields, absence))
 
     def ttl_ms(self, key: str) -> int:
@@ -183,27 +186,42 @@ class Keyspace:
         item = self.item(key)
         if item.kind == "value":
             raise wrong_kind("value", "collection")
-        return StoredCollection(item.data, item.start, 1, self.wall_ms, self.random, self.ttl_ms(key))
+        return StoredCollection(item.data, item.start, 1, self.wall_ms, self.random, self.ttl_ms(key), self.max_bytes)
 
     def edit(self, key: str, edit: Edit) -> None:
-        """Applies an edit of the key's present `collection`. Raises CollectionTooLarge."""
-        check_size(edit.size, self._shard.max_collection_bytes)
-        item, parts = self.item(key), self.collection(key).with_ids(edit.parts, b"")
+        """Applies an edit of the key's present `collection`. Raises NamespaceFull or InvalidArgument."""
+        edit, item, stored = fitted(edit), self.item(key), self.collection(key)
+        if edit.large is not None:
+            large.check_write(self._shard, key, edit.large, stored.large)
+        parts = stored.with_ids(edit.parts, b"")
         if not parts:
             self._stage(key, _MISSING)
             return
-        data = Edit(item.data, parts).value()
-        check_count(count_in(data, start_of(data, 0)))
-        delta = None if item.parts is None else composed(item.parts, parts)
+        data = Edit(item.data, parts, edit.large).value()
+        is_packed = stored.large is None and edit.large is None
+        delta = composed(item.parts, parts) if is_packed and item.parts is not None else None
         self._stage(key, Item(self._kind_of(data, 0), self._next_head(key, True), data, 0, delta))
 
-    def dump(self, key: str) -> Entry | None:
-        """Returns the key's entry for `restore`, with a collection in its encoding."""
+    def dump(self, key: str, *, is_portable: bool = False) -> Entry | None:
+        """Returns the key's entry for `restore`. A large collection is only packed if it `is_portable`.
+
+        That raises CollectionTooLarge if it exceeds max_value_bytes.
+        """
         item = self.item(key)
         if not item.kind:
             return None
-        head = item.head
-        value = item.data[start_of(item.data, item.start) if head.collection else item.start :]
+        head, contents = item.head, large_in(item.data)
+        if contents is None:
+            value = item.data[start_of(item.data, item.start) if head.collection else item.start :]
+        elif not is_portable:
+            value = edit_to(contents).value()
+        elif contents.rows.size <= self.max_value_bytes and contents.rows.count <= MAX_ELEMENTS_AT_ONCE:
+            value = to_packed(contents, 0, contents.rows.count)
+        else:
+            raise CollectionTooLarge(
+                f"{format_key(key)} is too large for DUMP, and to be renamed or copied to another hash tag; "
+                "give both keys one hash tag, as in {board}:new and {board}"
+            )
         return Entry(
             value, 0, self.now, head.expires, tags=head.tags, collection=head.collection
         ).derived_from(head)
@@ -214,13 +232,20 @@ class Keyspace:
         expires = self._exact_expiry(key, entry.expires - self.now if entry.expires else 0)
         head = Entry(b"", 0, self.now, expires, tags=entry.tags, collection=entry.collection)
         expiry.limit_to_window(self._shard, key, head.derived_from(entry))
-        if entry.collection:
-            check_size(len(entry.value), self._shard.max_collection_bytes)
-            data = NO_IDS + entry.value
-            kind = self._kind_of(data, 0)
-            self._stage(key, Item(kind, head, data) if kind else _MISSING)
-        else:
+        if not entry.collection:
             self._stage(key, Item("value", head, entry.value))
+            return
+        edit = fitted(Edit(b"", [entry.value], large_in(entry.value)))
+        if edit.large is not None:
+            large.check_write(self._shard, key, edit.large, None)
+            if edit.large.memory > self.max_bytes and self._shard.namespaces.of(key).journal:
+                raise CollectionTooLarge(
+                    f"a journaled collection above max_message_bytes ({self.max_bytes:,}) cannot be renamed "
+                    "or copied, because all writes would wait until the journal has it again"
+                )
+        data = Edit(b"", [NO_IDS, *edit.parts], edit.large).value()
+        kind = self._kind_of(data, 0)
+        self._stage(key, Item(kind, head, data) if kind else _MISSING)
 
     def savepoint(self) -> dict[str, Item | None]:
         """Begins a nested transaction. Pass the result to `release` at its end."""
@@ -230,10 +255,10 @@ class Keyspace:
     def roll_back(self) -> None:
         """Undoes the writes since the innermost savepoint."""
         for key, item in self._undo.items():
-            self._staged_bytes -= len(self.staged.pop(key).data)
+            self._staged_bytes -= self.staged.pop(key).size
             if item is not None:
                 self.staged[key] = item
-                self._staged_bytes += len(item.data)
+                self._staged_bytes += item.size
         self._undo = {}
 
     def release(self, outer: dict[str, Item | None]) -> None:
@@ -287,7 +312,7 @@ class Keyspace:
         if item.has_expiring_fields() and not self.item(key).has_expiring_fields():
             self._shard.namespaces.check_expiring_fields(key)
         previous = self.staged.get(key)
-        growth = len(item.data) - (0 if previous is None else len(previous.data))
+        growth = item.size - (0 if previous is None else previous.size)
         self.check_size(growth)
         self._staged_bytes += growth
         self._undo.setdefault(key, previous)

@@ -2,34 +2,43 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 from cacheservice.errors import (
     CacheServiceError,
     NamespaceFull,
     ResourceExhausted,
+    format_key,
 )
 from cacheservice.node.collections.edit import Patch
+from cacheservice.node.collections.large import Large, large_in
+from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import (
     ABSENCE,
     CHECK,
+    NO_BASE,
+    UNRESOLVED,
     Change,
     Operation,
     Write,
 )
+from cacheservice.node.shard import large
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (
     Packed,
+    contents_bytes,
     dead_before,
     is_collection,
-    value_of,
     value_start,
     version_of,
     versions_of,
 )
+
+_log = logging.getLogger(__name__)
 
 
 def merge(shard: Shard, change: Change, *, cold: bool = False) -> int:
@@ -39,6 +48,7 @@ def merge(shard: Shard, change: Change, *, cold: bool = False) -> int:
     or, unless it is strict, was invalidated. The order in which changes arrive is irrelevant: the higher
     version wins; if equal, a removal wins, then the larger value. With `cold`, an entry whose key is new
     here is the next to be evicted. If a strict entry does not fit, the previous one stays.
+    The result is NO_BASE, and nothing changes, if the base of a large collection is missing.
     """
     return merge_many(shard, (change,), cold=cold)[0]
 
@@ -64,7 +74,7 @@ def merge_many(shard: Shard, changes: Sequence[Change], *, cold: bool = False) -
 def accept_handoff(shard: Shard, change: Change, *, if_room: bool, cold: bool = False) -> int:
     """Merges a change from a handoff, like `merge`. With `if_room`, returns 0 instead of evicting."""
     packed = change.packed if if_room and shard.part(change.key).evicts else None
-    if packed is not None and not shard.store.has_room(change.key, len(packed)):
+    if packed is not None and not shard.store.has_room(change.key, len(packed) + contents_bytes(packed)):
         shard.outdate_on_disk(change.key)
         return 0
     return merge(shard, change, cold=cold)
@@ -101,7 +111,7 @@ def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> Non
         shard.completions.follow(change.key, change.completions, now)
         if not change.kind:
             shard.completions.stored(change.key, held)
-    elif change.patch is None and change.kind != CHECK:  # Otherwise the whole entry will follow.
+    elif change.patch is None and change.kind != CHECK and held != NO_BASE:  # Otherwise the entry follows.
         shard.completions.follow(change.key, change.completions, now)  # For the ids of retries.
         shard.completions.lose(change.key, change.version, now)
 
@@ -113,6 +123,8 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
         stored = 0 if current is None else version_of(current)
         if change.kind == CHECK:
             return stored
+        if change.kind == UNRESOLVED:
+            return NO_BASE
         if 0 < stored < version:
             shard.remove(key, stored)
         elif shard.disk.has_journal and not shard.knows(key):
@@ -144,18 +156,39 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
         return version
     if current is None and (written := shard.completions.written(key)) > version:
         return written
+    if is_collection(packed):
+        return _merge_collection(shard, change, packed, current, cold)
+    return _store(shard, change, packed, cold, None)
+
+
+def _merge_collection(shard: Shard, change: Change, sent: Packed, current: bytes | None, cold: bool) -> int:
     if change.patch is not None:
-        packed = None if current is None else _patched(change.patch, packed, current)
+        packed = None if current is None else _patched(change.patch, sent, current)
         if packed is None:
             # The patch's base is missing. The old version makes the sender send the whole entry.
             return 0 if current is None else version_of(current)
+        return _store(shard, change, packed, cold, None)
+    start = summary_start(sent)
     try:
-        shard.put(key, version, packed, cold, change.compressed)
+        packed = large.rebuilt(shard, change.key, sent, start) if start else sent
+    except ValueError as error:
+        _log.warning("rejected a write of %s: %s", format_key(change.key), error)
+        return reject(shard, change.key, change.version)
+    return NO_BASE if packed is None else _store(shard, change, packed, cold, large_in(packed))
+
+
+def _store(shard: Shard, change: Change, packed: Packed, cold: bool, contents: Large | None) -> int:
+    key, version = change.key, change.version
+    try:
+        if contents is None:
+            shard.put(key, version, packed, cold, change.compressed)
+        else:
+            large.put(shard, key, packed, contents, "", cold)
     except NamespaceFull:
         return 0
     except ResourceExhausted:
         # The older entry must not be served once the newer one is acknowledged elsewhere.
-        tombstones.written(key, version)
+        shard.tombstones.written(key, version)
         shard.disk.wrote(key, packed)
         shard.part(key).evict(key)
         shard.changes.key_changed(key, version)
@@ -168,7 +201,7 @@ def _supersedes(shard: Shard, version: int, packed: Packed | None, current: byte
     stored = version_of(current)
     if version != stored:
         return version > stored
-    return packed is None or value_of(packed) > value_of(shard.compression.decompress(current))
+    return packed is None or large.comparable_value(packed) > large.comparable_value(shard.compression.decompress(current))
 
 
 def changes_in(shard: Shard, found: Sequence[tuple[str, bytes]]) -> list[Change]:
@@ -235,7 +268,7 @@ def holds_value_of(shard: Shard, change: Change) -> bool:
     ours, theirs = shard.store.peek(change.key, shard.clock.now_ms()), change.packed
     if ours is None or theirs is None:
         return False
-    return value_of(shard.compression.decompress(ours)) == value_of(theirs)
+    return large.comparable_value(shard.compression.decompress(ours)) == large.comparable_value(theirs)
 
 
 def with_completions(shard: Shard, changes: list[Change]) -> list[Change]:
@@ -249,7 +282,7 @@ def with_completions(shard: Shard, changes: list[Change]) -> list[Change]:
 
 def _patched(patch: Patch, head: bytes, current: bytes) -> Packed | None:
     """Applies a patch to the `current` entry, under the new header `head`; None if its base differs."""
-    if version_of(current) != patch.base or not is_collection(current):
+    if version_of(current) != patch.base or not is_collection(current) or large_in(current) is not None:
         return None
     patched = patch.applied(head, memoryview(current)[value_start(current) :])
     return None if patched is None else Packed(patched)

@@ -23,13 +23,14 @@ from cacheservice.node.operations import (
 from cacheservice.node.shard import collections
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.leases import EARLIEST_LOADS
-from cacheservice.node.shard.response_size import ROW_BYTES, is_pop, overflowing_positions
+from cacheservice.node.shard.response_size import ROW_BYTES, is_pop, overflowing_positions, pop_limit
 from cacheservice.node.shard.shard import Shard, outcome_of
 from cacheservice.node.shard.stats.hot_keys import HOT_MS
 from cacheservice.store import (
     VIEWED_BYTES,
     Entry,
     Packed,
+    contents_bytes,
     is_collection,
     is_compressed,
     is_fresh_for_loads,
@@ -189,7 +190,11 @@ def sizes(shard: Shard, operations: Sequence[Operation]) -> list[int]:
         shard.store.peek(each.key, now) if isinstance(each, (Get, Release)) or is_pop(each) else None
         for each in operations
     ]
-    return shard.compression.sizes(found)
+    sizes = shard.compression.sizes(found)
+    for row, packed in enumerate(found):
+        if packed is not None and contents_bytes(packed) and is_pop(operations[row]):
+            sizes[row] = min(contents_bytes(packed), pop_limit([operations[row]]))
+    return sizes
 
 
 def read_collection(shard: Shard, operation: ReadCollection, now: int) -> CollectionRead:

@@ -8,10 +8,10 @@ from __future__ import annotations
 from asyncio import Task
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import Final
 
 from cacheservice.clock import Clock, HybridLogicalClock
 from cacheservice.node.budgets import Budgets
+from cacheservice.node.collections.backlog import Backlog
 from cacheservice.node.operations import Change, GetOutcome, NotStored
 from cacheservice.node.shard.absences import Absences
 from cacheservice.node.shard.changes import ChangeFeed
@@ -23,6 +23,7 @@ from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES
 from cacheservice.node.shard.settling import Settling
 from cacheservice.node.shard.source_versions import SourceVersions
+from cacheservice.node.shard.staging import Staging
 from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE, Traffic, TrafficCounters
@@ -43,9 +44,6 @@ from cacheservice.store import (
 )
 from cacheservice.store.bounds import MAX_LENT
 
-MAX_COLLECTION_BYTES: Final = 1024 * 1024
-"""Default maximum size of a collection, in bytes."""
-
 
 class Shard:
     """The entries of this node. Every change of one ends in `put` or `remove`.
@@ -61,7 +59,6 @@ class Shard:
         namespaces: Namespaces,
         random: Random,
         max_response_bytes: int = MAX_RESPONSE_BYTES,
-        max_collection_bytes: int = MAX_COLLECTION_BYTES,
         compression: Compression | None = None,
         budgets: Budgets | None = None,
         max_value_bytes: int = MAX_RESPONSE_BYTES,
@@ -81,6 +78,8 @@ class Shard:
         self.settling = Settling(clock, namespaces)
         self.completions = Completions(clock.now_ms(), self.budgets)
         self.unconfirmed = Unconfirmed(node_id, self.stored_bytes)
+        self.backlog = Backlog()
+        self.staging = Staging(store, clock)
         self.changes = ChangeFeed()
         self.disk = Disk(node_id, namespaces, self.report_evictions)
         self.makes_deltas = True
@@ -89,7 +88,6 @@ class Shard:
         self.version_clock = HybridLogicalClock(clock)
         self.term = 0
         self.max_response_bytes = max_response_bytes
-        self.max_collection_bytes = max_collection_bytes
         self.max_value_bytes = max_value_bytes
         self.random = random
         self.node_id = node_id

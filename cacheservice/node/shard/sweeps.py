@@ -12,7 +12,7 @@ from cacheservice.keys import namespace_of
 from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import PartitionedStore, Store, Usage, dead_before
-from cacheservice.store.entry import value_start
+from cacheservice.store.entry import contents_bytes, value_start
 
 MAX_NAMESPACES = 10_000
 OTHERS = "*"
@@ -117,7 +117,7 @@ class Sweeps:
         now = dead_before(self._clock.now_ms() + 1)
         size: Callable[[bytes], int] = size_of if self._compression.is_on else len
         for _, found in self._store.walk():
-            yield [(size(held) - value_start(held), key) for key, held in found if held >= now]
+            yield [(size(held) - value_start(held) + contents_bytes(held), key) for key, held in found if held >= now]
 
 
 def _name_among(known: Collection[str], namespace: str) -> str:

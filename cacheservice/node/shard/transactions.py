@@ -11,9 +11,10 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
 from cacheservice.node.collections.edit import Edit, composed
+from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import pack_collection, start_of
-from cacheservice.node.operations import Change, Run, Success, Transaction, TransactionResult
-from cacheservice.node.shard import collections, merging, room
+from cacheservice.node.operations import NO_BASE, UNRESOLVED, Change, Run, Success, Transaction, TransactionResult
+from cacheservice.node.shard import collections, large, merging, room
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
 from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
@@ -44,7 +45,7 @@ def execute(
         if shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES):
             raise Postponed(_GROUP_IS_FULL)
     result = TransactionResult((run or operation.run)(keyspace))
-    size = result.size + sum([ROW_BYTES + len(key) + len(item.data) for key, item in keyspace.staged.items()])
+    size = result.size + sum([ROW_BYTES + len(key) + item.size for key, item in keyspace.staged.items()])
     if size > room:
         raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
     return result, _commit(shard, operation, keyspace, result) if operation.writes else []
@@ -53,13 +54,26 @@ def execute(
 def merge(shard: Shard, group: list[Change]) -> list[int]:
     """Merges the changes of a group on a replica like `merging.merge_many`, but all or none.
 
-    Outside strict namespaces, an entry that does not fit counts as stored and then evicted.
+    Outside strict namespaces, an entry that does not fit counts as stored and then evicted. Large
+    collections must have their contents; see `resolved`.
     """
+    if any(each.kind == UNRESOLVED for each in group):
+        return [NO_BASE] * len(group)
     if shard.namespaces.of(group[0].key).is_strict and not _fits(shard, group):
         return [0] * len(group)
     versions = merging.merge_many(shard, group)
     shard.disk.keep_together([each.key for each in group])
     return versions
+
+
+def resolved(shard: Shard, group: list[Change]) -> list[Change]:
+    """Returns the changes as from `large.resolved`, so that all bases are checked before any applies."""
+    latest: dict[str, Change] = {}
+    changes: list[Change] = []
+    for change in group:
+        latest[change.key] = large.resolved(shard, change, latest.get(change.key))
+        changes.append(latest[change.key])
+    return changes
 
 
 def _fits(shard: Shard, changes: list[Change]) -> bool:
@@ -97,7 +111,7 @@ def _commit(
     }
     if staged and shard.unconfirmed.by_key:
         sizes = {key: shard.stored_bytes(key) for key in operation.writes if key not in staged}
-        sizes.update({key: len(entries[key]) if key in entries else 0 for key in staged})
+        sizes.update({key: max(len(entries[key]), item.size) if key in entries else 0 for key, item in staged.items()})
         if shard.unconfirmed.overflows(sizes, shard.max_response_bytes):
             raise Postponed(_GROUP_IS_FULL)
     room.check_room(shard, entries)
@@ -105,8 +119,12 @@ def _commit(
         # A write may have changed nothing only because of an earlier one, which a replica lacks.
         shard.unconfirmed.add(version, list(operation.writes))
     changes: list[Change] = []
+    sources = _sources(shard, operation) if len(operation.keys) > 1 else {}
     for key in [*staged, *[key for key in operation.keys if key not in staged]]:
-        if key in entries:
+        if key in entries and (contents := large_in(entries[key])) is not None:
+            source = sources.get(contents.base, key)
+            changes.append(large.put(shard, key, entries[key], contents, "" if source == key else source))
+        elif key in entries:
             # A replica that cannot use a patch would lack a part of the transaction until it is resent.
             is_alone = shard.makes_deltas and len(operation.keys) == 1
             delta = _delta(shard, key, staged[key], entries[key], now) if is_alone else None
@@ -136,6 +154,12 @@ def _commit(
     return changes
 
 
+def _sources(shard: Shard, operation: Transaction) -> dict[int, str]:
+    """Returns the keys of large collections by revision, from which a replica takes one that is renamed."""
+    stored = {key: large.stored(shard, key) for key in operation.keys}
+    return {contents.revision: key for key, contents in stored.items() if contents is not None}
+
+
 def _packed(shard: Shard, key: str, item: Item, version: int, keyspace: Keyspace) -> Packed:
     head = item.head
     head.version = version
@@ -143,7 +167,8 @@ def _packed(shard: Shard, key: str, item: Item, version: int, keyspace: Keyspace
     if not head.collection:
         return Packed(pack(head) + item.data[item.start :])
     end = len(item.data) if item.kind else start_of(item.data, item.start)
-    return pack_collection(head, Edit(item.data, [(item.start, end)]), keyspace.now, keyspace.wall_ms)
+    value = Edit(item.data, [(item.start, end)], large_in(item.data) if item.kind else None)
+    return pack_collection(head, value, keyspace.now, keyspace.wall_ms)
 
 
 def _delta(shard: Shard, key: str, item: Item, packed: Packed, now: int) -> Change | None:

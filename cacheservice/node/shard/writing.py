@@ -8,14 +8,13 @@ from typing import Final
 from cacheservice.errors import (
     ResourceExhausted,
 )
+from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.encoding import (
     has_expiring_fields,
 )
-from cacheservice.node.collections.stored import (
-    NO_IDS,
-    expire_with_fields,
-    start_of,
-)
+from cacheservice.node.collections.forms import fitted
+from cacheservice.node.collections.large import large_in
+from cacheservice.node.collections.stored import NO_IDS
 from cacheservice.node.counters import added, format_integer
 from cacheservice.node.operations import (
     Change,
@@ -213,14 +212,16 @@ def _set(shard: Shard, operation: Set, now: int) -> tuple[SetResult, Change | No
         expiry.limit_to_window(shard, key, entry, operation.lease_token)
     if packed is not None and (operation.if_present or operation.if_version):
         shard.source_versions.inherit(key, entry, source_version_of(packed), now)
-    value = operation.value
-    if operation.collection:
-        entry.collection, value = True, NO_IDS + bytes(value)
-        if has_expiring_fields(value, len(NO_IDS)):
-            shard.namespaces.check_expiring_fields(key)
-        entry.stale_ms = entry.stale_if_error_ms = 0
-        expire_with_fields(entry, value, len(NO_IDS), now, shard.clock.wall_ms())
-    return SetResult(True, entry.version), _write(shard, key, entry, value)
+    if not operation.collection:
+        return SetResult(True, entry.version), _write(shard, key, entry, operation.value)
+    value = bytes(operation.value)
+    if has_expiring_fields(value, 0):
+        shard.namespaces.check_expiring_fields(key)
+    entry.collection = True
+    entry.stale_ms = entry.stale_if_error_ms = entry.load_ms = 0
+    edit = fitted(Edit(b"", [value]))
+    change = collections.put_whole(shard, key, entry, Edit(b"", [NO_IDS, *edit.parts], edit.large), now)
+    return SetResult(True, entry.version), change
 
 
 def _rejection(shard: Shard, operation: Set, stored: int) -> NotStored | None:
@@ -259,8 +260,10 @@ def _touch(shard: Shard, operation: Touch, now: int) -> tuple[TouchResult, Chang
     source = _source_version_in(entry)
     entry.version, entry.expires = shard.version_clock.next(), expires
     shard.source_versions.inherit(operation.key, entry, source, now)
-    if entry.collection:
-        expire_with_fields(entry, entry.value, start_of(entry.value, 0), now, shard.clock.wall_ms())
+    if packed and entry.collection:
+        value = Edit(b"", [entry.value], large_in(packed))
+        entry.value, entry.load_ms = b"", 0
+        return TouchResult(True, entry.version), collections.put_whole(shard, operation.key, entry, value, now)
     return TouchResult(True, entry.version), _write(shard, operation.key, entry)
 
 

@@ -8,12 +8,11 @@ from operator import methodcaller
 from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.limits import DEFAULT_POP_BYTES, MAX_BATCH, MAX_COLLECTION_ELEMENTS, MAX_MEMBER_BYTES
+from cacheservice.limits import DEFAULT_POP_BYTES, MAX_BATCH, MAX_ELEMENTS_AT_ONCE, MAX_MEMBER_BYTES
 from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.hashes import NEVER, PackedHash
-from cacheservice.node.collections.lists import PackedList
-from cacheservice.node.collections.sets import PackedSet, intersection, union
-from cacheservice.node.collections.sorted_sets import AddRule, PackedSortedSet, ScoreRange
+from cacheservice.node.collections.hashes import NEVER
+from cacheservice.node.collections.sets import intersection, union
+from cacheservice.node.collections.sorted_sets import AddRule, ScoreRange
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.operations import (
     CollectionOutcome,
@@ -130,7 +129,7 @@ def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
     rule, keep = _rule(request.rule), _keep(request)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, added, changed = _sorted_set(stored).add(scores, rule, keep=keep)
+        edit, added, changed = stored.as_sorted_set().add(scores, rule, keep=keep)
         return edit, pb.SortedSetAddResponse(added=added, changed=changed)
 
     return _write(request, write, idempotent=True)
@@ -140,11 +139,11 @@ def _sorted_set_increment(request: pb.SortedSetIncrementRequest) -> WriteCollect
     member, delta, keep = _name("member", request.member), _score("delta", request.delta), _keep(request)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, [score] = _sorted_set(stored).increment({member: delta}, keep=keep)
+        edit, [score] = stored.as_sorted_set().increment({member: delta}, keep=keep)
         return edit, pb.SortedSetIncrementResponse(score=score)
 
     def show(stored: StoredCollection) -> Any:
-        [score] = _sorted_set(stored).scores_of([member])
+        [score] = stored.as_sorted_set().scores_of([member])
         return pb.SortedSetIncrementResponse(score=score or 0.0)
 
     increment = _write(request, write, show=show, idempotent=False)
@@ -164,7 +163,7 @@ def _sorted_set_remove(request: pb.SortedSetRemoveRequest) -> WriteCollection:
         raise InvalidArgument.of("which", "members, ranks or scores", "none")
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, removed = remove(_sorted_set(stored))
+        edit, removed = remove(stored.as_sorted_set())
         return edit, pb.SortedSetRemoveResponse(removed=removed)
 
     return _write(request, write, idempotent=which != "ranks")
@@ -190,7 +189,7 @@ class _Range:
         self._start, self._stop = _ranks(request.ranks) if which == "ranks" else (0, None)
 
     def read(self, stored: Sequence[StoredCollection]) -> tuple[Any, int]:
-        found, descending = _sorted_set(stored[0]), self._descending
+        found, descending = stored[0].as_sorted_set(), self._descending
         response: Any = pb.SortedSetRangeResponse()
         if self._scores is None:
             stop = found.size if self._stop is None else min(self._stop, found.size)
@@ -215,7 +214,7 @@ def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
-        found = _sorted_set(stored)
+        found = stored.as_sorted_set()
         response = pb.SortedSetScoresResponse()
         response.size, response.version = found.size, stored.version
         scores = response.scores
@@ -240,7 +239,7 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
         values = {
             name: (value, now + ttl_ms if ttl_ms else NEVER) for name, (value, ttl_ms) in fields.items()
         }
-        edit, added = _hash(stored).set(values, if_absent=if_absent)
+        edit, added = stored.as_hash().set(values, if_absent=if_absent)
         return edit, pb.HashSetResponse(added=added)
 
     return _write(request, write, idempotent=True)
@@ -251,7 +250,7 @@ def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
-        found, now = _hash(stored), stored.now
+        found, now = stored.as_hash(), stored.now
         response: Any = pb.HashGetResponse()
         response.size, response.version = found.size, stored.version
         fields, size = response.fields, 0
@@ -271,7 +270,7 @@ def _hash_remove(request: pb.HashRemoveRequest) -> WriteCollection:
     names = _names("names", request.names)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, removed = _hash(stored).remove(names)
+        edit, removed = stored.as_hash().remove(names)
         return edit, pb.HashRemoveResponse(removed=removed)
 
     return _write(request, write, idempotent=True)
@@ -281,11 +280,11 @@ def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
     name, delta, initial = _name("name", request.name), request.delta, request.initial
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, [value] = _hash(stored).increment({name: delta}, initial)
+        edit, [value] = stored.as_hash().increment({name: delta}, initial)
         return edit, pb.HashIncrementResponse(value=value)
 
     def show(stored: StoredCollection) -> Any:
-        _, [value] = _hash(stored).increment({name: 0}, initial)
+        _, [value] = stored.as_hash().increment({name: 0}, initial)
         return pb.HashIncrementResponse(value=value)
 
     increment = _write(request, write, show=show, idempotent=False)
@@ -298,7 +297,7 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
     keep, at_front = request.keep_newest, request.at_front
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        found = _list(stored)
+        found = stored.as_list()
         edit = found.push_front(elements, keep=keep) if at_front else found.push_back(elements, keep=keep)
         return edit, pb.ListPushResponse()
 
@@ -310,7 +309,7 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
     max_bytes: int = request.max_bytes or DEFAULT_POP_BYTES
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        found = _list(stored)
+        found = stored.as_list()
         edit, elements = found.pop_front(count) if at_front else found.pop_back(count)
         if not elements:
             return edit, pb.ListPopResponse()
@@ -345,7 +344,7 @@ def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
-        found = _list(stored)
+        found = stored.as_list()
         start = first if first >= 0 else max(0, found.size + first)
         elements = found.elements(start, start + count)
         response = pb.ListRangeResponse(elements=elements, size=found.size, version=stored.version)
@@ -359,7 +358,7 @@ def _set_add(request: pb.SetAddRequest) -> WriteCollection:
     members = _names("members", request.members)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, added = _set(stored).add(members)
+        edit, added = stored.as_set().add(members)
         return edit, pb.SetAddResponse(added=added)
 
     return _write(request, write, idempotent=True)
@@ -369,7 +368,7 @@ def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
     members = _names("members", request.members)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, removed = _set(stored).remove(members)
+        edit, removed = stored.as_set().remove(members)
         return edit, pb.SetRemoveResponse(removed=removed)
 
     return _write(request, write, idempotent=True)
@@ -380,7 +379,7 @@ def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
-        found = _set(stored)
+        found = stored.as_set()
         response = pb.SetContainsResponse(
             found=found.contains(members), size=found.size, version=stored.version
         )
@@ -396,7 +395,7 @@ def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
-        found = _set(stored)
+        found = stored.as_set()
         members = found.sample(limit, stored.random) if at_random else found.page(limit + 1, after)
         has_more = found.size > limit if at_random else len(members) > limit
         texts: Any = members[:limit]
@@ -419,29 +418,13 @@ def _set_combine(request: pb.SetCombineRequest) -> ReadCollection:
     limit = _limit("limit", request.limit)
 
     def read(stored: Sequence[StoredCollection]) -> tuple[Any, int]:
-        members = combine([_set(one) for one in stored])
+        members = combine([one.as_set() for one in stored])
         response = pb.SetCombineResponse(
             members=members[:limit], size=len(members), has_more=len(members) > limit
         )
         return response, _size_of(members[:limit])
 
     return ReadCollection(keys[0], read, request, tuple(keys[1:]))
-
-
-def _sorted_set(stored: StoredCollection) -> PackedSortedSet:
-    return PackedSortedSet(stored.packed, stored.start)
-
-
-def _hash(stored: StoredCollection) -> PackedHash:
-    return PackedHash(stored.packed, stored.start, now=stored.now)
-
-
-def _list(stored: StoredCollection) -> PackedList:
-    return PackedList(stored.packed, stored.start)
-
-
-def _set(stored: StoredCollection) -> PackedSet:
-    return PackedSet(stored.packed, stored.start)
 
 
 def _read(request: Any, read: Callable[[Sequence[StoredCollection]], tuple[Any, int]]) -> ReadCollection:
@@ -544,7 +527,7 @@ def _limit(field: str, limit: int, unlimited: bool = False) -> int:
     if unlimited:
         if limit:
             raise InvalidArgument.of(field, "0 when unlimited is true", str(limit))
-        return MAX_COLLECTION_ELEMENTS
+        return MAX_ELEMENTS_AT_ONCE
     if limit > MAX_BATCH:
         raise InvalidArgument.of(field, f"at most {MAX_BATCH}", str(limit))
     return limit or MAX_BATCH

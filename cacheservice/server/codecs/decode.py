@@ -9,7 +9,6 @@ from typing import Any, Final, TypeVar
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
 from cacheservice.limits import (
     MAX_BATCH,
-    MAX_COLLECTION_BYTES,
     MAX_FLUSH_SECONDS,
     MAX_INVALIDATED_TAGS,
     MAX_KEY_BYTES,
@@ -19,7 +18,6 @@ from cacheservice.limits import (
     MIN_PERIOD_SECONDS,
 )
 from cacheservice.node.collections.checks import check
-from cacheservice.node.collections.encoding import check_size
 from cacheservice.node.collections.stored import MAX_IDS_BYTES
 from cacheservice.node.operations import (
     SHORT_FIRST,
@@ -72,7 +70,6 @@ class Bounds:
     max_value_bytes: int
     replication_factor: int
     """The replication factor in effect, which depends on the members of the ring."""
-    max_collection_bytes: int = MAX_COLLECTION_BYTES
     allows_scripts: bool = False
 
 
@@ -121,7 +118,6 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
     if absent and value:
         raise InvalidArgument.of("value", "empty when absent is true", f"{len(value)} bytes")
     if collection:
-        check_size(len(value), bounds.max_collection_bytes)
         check(bytes(value))
     decoded = Set(
         key,

@@ -69,6 +69,7 @@ class PeerServicer:
             "replicate": Call(exchange.replicate),
             "held": Call(exchange.held),
             "hand_over": Call(exchange.hand_over),
+            "stage": Call(exchange.stage),
             "hints": Call(exchange.hints),
             "reading": Call(exchange.reading),
             "invalidate": Call(exchange.in_task(self._invalidate)),

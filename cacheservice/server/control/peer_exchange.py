@@ -334,6 +334,16 @@ class PeerExchange:
         )
         return self._respond(request, self._reject_invalid(sent.copies, changes, held), _handoff_response)
 
+    def stage(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
+        sent = request.stage
+        held = self._replica.stage(
+            decode.key_(sent.key), sent.part, header.from_node, size=sent.size, if_room=sent.if_room
+        )
+        staged = peer_pb2.StageResponse(is_full=held is None)
+        if held is not None:
+            staged.staged_revision, staged.stored_revision = held
+        return self._serialize(request, _Response(stage=staged))
+
     def reading(self, request: _Request, _header: _Header, _stream: IncomingStream) -> MaybePending:
         asked = request.reading
         if asked.range_tombstones:

@@ -51,6 +51,7 @@ STREAMS: Final = {
     "invalidate": REPLICATION,
     "held": "handoff",
     "hand_over": "handoff",
+    "stage": "handoff",
     "hints": "handoff",
     "offer": "handoff",
     "agree": "agreement",

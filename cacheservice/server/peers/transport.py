@@ -97,6 +97,13 @@ class GrpcTransport:
         [response] = await self._call(node_id, "hand_over", request)
         return list(response.hand_over.versions)
 
+    async def stage(
+        self, node_id: str, key: str, part: bytes, *, size: int, if_room: bool, timeout_ms: int
+    ) -> list[int] | None:
+        request = peer_pb2.StageRequest(key=key, part=part, size=size, if_room=if_room)
+        staged = (await self._ask(node_id, "stage", request, timeout_ms)).stage
+        return None if staged.is_full else [staged.staged_revision, staged.stored_revision]
+
     async def agree(self, node_id: str, message: Message, *, timeout_ms: int) -> Status:
         agree = configuration.message_to_proto(message)
         request = _unbatched(self._headers, node_id, "agree", agree, timeout_ms)

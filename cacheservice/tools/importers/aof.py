@@ -15,7 +15,7 @@ from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from cacheservice.limits import MAX_COLLECTION_ELEMENTS
+from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.tools.importers.packing import TOO_MANY, UnsupportedValue
 from cacheservice.tools.importers.rdb import Hash, SortedSet, parse_dump_elements
 from cacheservice.tools.importers.source import MAX_SOURCE_VALUE_BYTES, TOO_LARGE, SourceFailed
@@ -342,7 +342,7 @@ class AofReplay:
         result = None
         try:
             result = change(value, *arguments)
-            if kind is not bytearray and len(value) > MAX_COLLECTION_ELEMENTS:
+            if kind is not bytearray and len(value) > MAX_ELEMENTS_AT_ONCE:
                 raise UnsupportedValue(TOO_MANY)
         except UnsupportedValue as reason:
             stored.value = LeftOut(str(reason))

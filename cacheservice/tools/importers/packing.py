@@ -11,8 +11,7 @@ from typing import Final
 
 from cacheservice.keys import escape
 from cacheservice.limits import (
-    MAX_COLLECTION_BYTES,
-    MAX_COLLECTION_ELEMENTS,
+    MAX_ELEMENTS_AT_ONCE,
     MAX_MEMBER_BYTES,
     MAX_TTL_SECONDS,
 )
@@ -22,7 +21,8 @@ from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
 from cacheservice.node.collections.sorted_sets import PackedSortedSet
 
-TOO_MANY: Final = f"collection of more than {MAX_COLLECTION_ELEMENTS:,} elements"
+MAX_COLLECTION_BYTES: Final = 8 * 1024 * 1024
+TOO_MANY: Final = f"collection of more than {MAX_ELEMENTS_AT_ONCE:,} elements"
 TOO_MANY_BYTES: Final = f"collection above {MAX_COLLECTION_BYTES // 2**20} MiB"
 """Reason for skipping a collection above the highest possible `max_collection_bytes`."""
 NAME_SIZE: Final = f"member or field must be at most {MAX_MEMBER_BYTES:,} bytes"

@@ -14,7 +14,8 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from crcmod import mkCrcFun
 
-from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_COLLECTION_ELEMENTS
+from cacheservice.tools.importers.packing import MAX_COLLECTION_BYTES
+from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.tools.importers.lzf import decompress
 from cacheservice.tools.importers.packing import (
     TOO_MANY,
@@ -406,7 +407,7 @@ def _digits(data: bytes, at: int, size: int) -> bytes:
 # Hashes, lists, sets and sorted sets.
 
 
-_MAX_READ_BYTES: Final = MAX_COLLECTION_BYTES + 40 * MAX_COLLECTION_ELEMENTS
+_MAX_READ_BYTES: Final = MAX_COLLECTION_BYTES + 40 * MAX_ELEMENTS_AT_ONCE
 """Most bytes to read for one collection: the cluster's size limit plus the overhead of compact encodings."""
 _SPECIAL_SCORES: Final = {253: nan, 254: inf, 255: -inf}
 _PLAIN_NODE, _PACKED_NODE = 1, 2
@@ -435,7 +436,7 @@ class _CollectionReader:
     def each(self) -> range:
         """Reads the number of elements that follow."""
         count = self.reader.length()
-        if count > MAX_COLLECTION_ELEMENTS:
+        if count > MAX_ELEMENTS_AT_ONCE:
             raise UnsupportedValue(TOO_MANY)
         return range(count)
 
@@ -451,13 +452,13 @@ class _CollectionReader:
 
     def rows(self, form: Compact, width: int) -> Iterator[tuple[bytes, ...]]:
         """Reads a compact string, in which each element has `width` entries."""
-        entries = _at_most(form(self.string()), width * MAX_COLLECTION_ELEMENTS)
+        entries = _at_most(form(self.string()), width * MAX_ELEMENTS_AT_ONCE)
         if len(entries) % width:
             raise ValueError("the last element of a collection is incomplete")
         return zip(*[iter(entries)] * width, strict=True)
 
 
-def _at_most(entries: Iterable[bytes], limit: int = MAX_COLLECTION_ELEMENTS) -> list[bytes]:
+def _at_most(entries: Iterable[bytes], limit: int = MAX_ELEMENTS_AT_ONCE) -> list[bytes]:
     found = list(islice(entries, limit + 1))
     if len(found) > limit:
         raise UnsupportedValue(TOO_MANY)

@@ -13,7 +13,8 @@ from typing import Any, Final
 import redis
 
 from cacheservice.clock import Clock
-from cacheservice.limits import MAX_COLLECTION_BYTES, MAX_COLLECTION_ELEMENTS
+from cacheservice.tools.importers.packing import MAX_COLLECTION_BYTES
+from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.tools.importers.packing import (
     TOO_MANY,
     TOO_MANY_BYTES,
@@ -340,7 +341,7 @@ def _measure(client: AnyRedis, kinds: Mapping[bytes, bytes], found: _Survey) -> 
     for key, count in zip(kinds, _results(client, counting), strict=True):
         if isinstance(count, UnsupportedValue):
             found.others[key] = str(count)
-        elif count and count > MAX_COLLECTION_ELEMENTS:
+        elif count and count > MAX_ELEMENTS_AT_ONCE:
             found.others[key] = TOO_MANY
         else:
             counts[key] = count or 0

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from cacheservice.errors import NotOnDisk
+from cacheservice.node.collections.large import Delta, Large
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.shard.disk.intents import WriteIntents
 from cacheservice.node.shard.disk.journal import DurableTags, Journal
@@ -49,6 +50,16 @@ class Disk:
             self.journal.wrote(key, packed)
         if self.intents is not None:
             self.intents.changed(key)
+
+    def edited(self, key: str, before: int, deltas: list[Delta], large: Large) -> None:
+        """Follows `wrote` for a large collection. `before` is the revision that it has replaced, or 0."""
+        if self.journal is not None:
+            self.journal.edited(key, before, deltas, large)
+
+    def staged(self, key: str, part: bytes, base: int, revision: int) -> None:
+        """A part of a large collection has arrived, whose deltas lead from `base` to `revision`."""
+        if self.journal is not None:
+            self.journal.staged(key, part, base, revision)
 
     def removed(self, key: str, version: int) -> None:
         if self.journal is not None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from cacheservice.errors import NotOnDisk
+from cacheservice.node.collections.large import Delta, Large
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, covered_policies, plain_kind
@@ -26,6 +27,14 @@ MAX_MISSED_KEYS: Final = 1_000
 """Number of recorded absences that are remembered, so that polling an empty queue needs no disk."""
 
 
+class Edits:
+    """The deltas that lead to a revision of a large collection from one that is on the disk."""
+
+    def __init__(self, revision: int, deltas: list[Delta]) -> None:
+        self.revision = revision
+        self.deltas = deltas
+
+
 class PendingRecords:
     """The records of one group commit: the latest change of each key.
 
@@ -35,11 +44,13 @@ class PendingRecords:
 
     __slots__ = (
         "dropped",
+        "edits",
         "entries",
         "is_atomic",
         "is_durable",
         "needs_time",
         "on_disk",
+        "parts",
         "range_tombstones",
         "removals",
         "size",
@@ -48,6 +59,10 @@ class PendingRecords:
     def __init__(self) -> None:
         self.entries: dict[str, bytes] = {}
         """Packed entries by key."""
+        self.edits: dict[str, Edits] = {}
+        """For large collections in `entries`. One without them is written as a whole."""
+        self.parts: list[tuple[str, bytes]] = []
+        """The keys and parts of large collections that are arriving from other nodes."""
         self.removals: dict[str, int] = {}
         """Versions of the removals by key."""
         self.dropped: dict[str, int] = {}
@@ -113,6 +128,8 @@ class Journal:
         self._pending = PendingRecords()
         self._writing = PendingRecords()
         self._missed: set[str] = set()
+        self._staged: dict[str, int] = {}
+        """By key, the revision of a staged collection whose parts are all in the journal."""
 
     def wrote(self, key: str, packed: bytes) -> None:
         """Records an entry, if its namespace has a journal."""
@@ -123,6 +140,42 @@ class Journal:
             self._account(mode, len(packed))
             if mode is JournalMode.WRITE:
                 self._tags.add(packed)
+
+    def edited(self, key: str, before: int, deltas: list[Delta], large: Large) -> None:
+        """Follows `wrote` for a large collection, so that only its deltas are written if the disk has their base.
+
+        `before` is the revision that it has replaced, or 0.
+        """
+        mode, edits = self._namespaces.of(key).journal, self._pending.edits
+        if not mode:
+            return
+        if not large.base or self._staged.get(key) == large.base:
+            self._staged.pop(key, None)
+            edits[key] = Edits(large.revision, list(deltas))
+        elif large.base != before:
+            edits[key] = Edits(0, [])
+            self._account(mode, large.memory)
+        elif (earlier := edits.setdefault(key, Edits(before, []))).revision == before:
+            earlier.revision = large.revision
+            earlier.deltas += deltas
+        self._account(mode, large.pending_bytes)
+
+    def staged(self, key: str, part: bytes, base: int, revision: int) -> None:
+        """Records a part as it arrives. Writing all at the end would hold up the commits of other keys."""
+        mode = self._namespaces.of(key).journal
+        if not mode or (base and self._staged.get(key) != base):
+            return
+        if not base and key in self._pending.edits:
+            self._pending.edits[key] = Edits(0, [])  # These may build on earlier parts, which this one replaces.
+        if len(self._staged) >= MAX_MISSED_KEYS:
+            self._staged.clear()
+        self._staged[key] = revision
+        self._pending.parts.append((key, part))
+        self._account(mode, len(part))
+
+    def forget_parts(self) -> None:
+        """Stops counting on the parts so far. Call it before and after the journal moves to a new file."""
+        self._staged.clear()
 
     def removed(self, key: str, version: int) -> None:
         """Records that the key was removed at that version, if its namespace has a journal."""
@@ -182,6 +235,7 @@ class Journal:
         """Removes and returns the pending records. The caller must write them and call their `complete`."""
         if self.failure or not self._writing.is_durable:
             self._missed.clear()
+            self._staged.clear()
         records, self._pending = self._pending, PendingRecords()
         self._writing = records
         self.sync_requested.clear()

@@ -1,0 +1,62 @@
+"""The latest deltas of a node's large collections, with which another node catches up or one goes back."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from cacheservice.node.collections.large import Delta
+
+MAX_BACKLOG_BYTES = 16 << 20
+DELTA_BYTES: Final = 350
+"""Approximate memory of a delta in the backlog, without its splices."""
+
+
+class Backlog:
+    """Deltas by the revision that they lead to, like Redis's replication backlog. The oldest go first.
+
+    A revision names its contents, so no delta is ever outdated, and none needs its key.
+    """
+
+    def __init__(self) -> None:
+        self._deltas: OrderedDict[int, Delta] = OrderedDict()
+        self._bytes = 0
+
+    def add(self, deltas: Sequence[Delta]) -> None:
+        for delta in deltas:
+            if delta.revision not in self._deltas and _size(delta) <= MAX_BACKLOG_BYTES // 2:
+                own = self._deltas[delta.revision] = Delta(delta.base, delta.revision, delta.splices)
+                own.undo = delta.undo
+                self._bytes += _size(own)
+        while self._bytes > MAX_BACKLOG_BYTES:
+            self._bytes -= _size(self._deltas.popitem(last=False)[1])
+
+    def since(self, bases: Collection[int], revision: int, limit: int = 0) -> list[Delta] | None:
+        """Returns the deltas to `revision` from its latest ancestor in `bases`.
+
+        Returns None if one is missing, or if they are more than a `limit` above 0.
+        """
+        chain: list[Delta] = []
+        while revision not in bases:
+            delta = self._deltas.get(revision)
+            # Undoing a delta leads to an earlier revision, so the deltas may form a circle.
+            if delta is None or len(chain) >= (limit or len(self._deltas)):
+                return None
+            chain.append(delta)
+            revision = delta.base
+        chain.reverse()
+        return chain
+
+    def back_to(self, bases: Collection[int], revision: int, limit: int) -> list[Delta] | None:
+        """Returns the deltas that undo those of `since`; None if one is missing or cannot be undone."""
+        chain = self.since(bases, revision, limit)
+        if chain is None:
+            return None
+        undone = [Delta(each.revision, each.base, each.undo) for each in chain if each.undo is not None]
+        undone.reverse()
+        return undone if len(undone) == len(chain) else None
+
+
+def _size(delta: Delta) -> int:
+    return DELTA_BYTES + len(delta.splices) + len(delta.undo or b"")

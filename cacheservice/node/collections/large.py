@@ -1,0 +1,318 @@
+"""The contents of a large collection: two trees, which change by deltas. See docs/design/collections.md.
+
+Every state has a *revision*, a hash of the deltas that led to it, so equal revisions have equal contents.
+The entry holds only a summary. Followed by deltas, the same summary is a write for replicas and files:
+
+    header    as in encoding.py, with the form LARGE
+    revision  uint64
+    count     uint32                 number of deltas
+    source    uint16, UTF-8          another key whose collection the first delta changes, after RENAME
+    deltas    base uint64, revision uint64, size uint32, and that many bytes of splices:
+              tree uint8, start uint32, stop uint32, size uint32, and that many bytes of rows
+
+A node that has any revision of such a chain applies the rest of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from struct import Struct
+from struct import error as struct_error
+from typing import Final, TypeAlias
+
+from xxhash import xxh3_64_intdigest
+
+from cacheservice.errors import CollectionTooLarge
+from cacheservice.limits import MAX_EDITED_ELEMENTS, MAX_ELEMENTS_AT_ONCE
+from cacheservice.node.collections.encoding import HASH, HEADER, LARGE
+from cacheservice.node.collections.tree import (
+    EMPTY,
+    Node,
+    Splice,
+    count_rows,
+    decode_rows,
+    offset_of,
+    rows_between,
+    spliced,
+)
+from cacheservice.store import LargeEntry, Packed
+from cacheservice.store.table import SMALL_BYTES
+
+ROWS: Final = 0
+"""The tree of a list's elements, or of the members or fields in ascending order."""
+ORDER: Final = 1
+"""The tree of a sorted set's members by score, or of a hash's expiring fields by time."""
+MAX_UNDONE_ROWS: Final = 1_000
+"""A delta that removes more rows from a tree cannot be undone."""
+
+_SUMMARY: Final = Struct("=QIH")
+_DELTA: Final = Struct("=QQI")
+_SPLICE: Final = Struct("=BIII")
+_REVISION_AT: Final = HEADER.size
+_REVISION_END: Final = _REVISION_AT + 8
+_SUMMARY_END: Final = _REVISION_AT + _SUMMARY.size
+_DELTA_BYTES: Final = _DELTA.size
+_SPLICE_BYTES: Final = _SPLICE.size
+_PADDING: Final = bytes(SMALL_BYTES)
+"""Follows a stored summary; see `LargeEntry`."""
+
+Splices: TypeAlias = tuple[list[Splice], list[Splice]]
+"""The splices of each tree."""
+
+
+class Delta:
+    """Encoded splices that turn the revision `base` into `revision`. Revision 0 is the empty collection."""
+
+    __slots__ = ("base", "previous", "revision", "splices", "undo")
+
+    def __init__(self, base: int, revision: int, splices: bytes) -> None:
+        self.base = base
+        self.revision = revision
+        self.splices = splices
+        self.undo: bytes | None = None
+        """The splices that lead back to `base`, if they are known."""
+        self.previous: Delta | None = None
+        """The delta before this one, until they are committed."""
+
+    @property
+    def size(self) -> int:
+        """Size in a message, in bytes."""
+        return _DELTA_BYTES + len(self.splices)
+
+
+class Large:
+    """One revision of a large collection. Immutable."""
+
+    __slots__ = ("base", "kind", "last", "order", "pending_bytes", "replaces", "revision", "rows")
+
+    def __init__(self, kind: int, rows: Node = EMPTY, order: Node = EMPTY, revision: int = 0) -> None:
+        self.kind = kind
+        self.rows = rows
+        self.order = order
+        self.revision = revision
+        self.base = revision
+        """The stored revision from which this one derives."""
+        self.replaces = 0
+        """The revision that the key had when this one was built, if that may be discarded before it is stored."""
+        self.last: Delta | None = None
+        """The last of the deltas since the stored revision."""
+        self.pending_bytes = 0
+        """The size of these deltas in a message."""
+
+    @property
+    def memory(self) -> int:
+        """Approximate memory in bytes."""
+        return self.rows.memory + self.order.memory
+
+    def tree(self, number: int) -> Node:
+        return self.rows if number == ROWS else self.order
+
+    def edited(self, rows: list[Splice], order: list[Splice]) -> Large:
+        """Returns the next revision; see `tree.spliced`."""
+        return self._after(new_delta(self.revision, (rows, order)), (rows, order))
+
+    def applied(self, delta: Delta) -> Large:
+        """Applies a delta with this base from another node or a file. Raises ValueError if it is damaged."""
+        splices = decode_splices(delta.splices)
+        for number, own in enumerate([splices[0], splices[1]]):
+            end = 0
+            for start, stop, rows in own:
+                if not end <= start <= stop <= self.tree(number).count:
+                    raise ValueError("the splices of a delta do not fit its base")
+                count_rows(rows)
+                end = stop
+        return self._after(Delta(delta.base, delta.revision, delta.splices), splices)
+
+    def _after(self, delta: Delta, splices: Splices) -> Large:
+        rows, order = splices
+        after = Large(self.kind, spliced(self.rows, rows), spliced(self.order, order), delta.revision)
+        undo_rows, undo_order = _inverse(self.rows, rows), _inverse(self.order, order)
+        if undo_rows is not None and undo_order is not None:
+            delta.undo = encode_splices((undo_rows, undo_order))
+        delta.previous, after.last, after.base = self.last, delta, self.base
+        after.pending_bytes = self.pending_bytes + delta.size
+        return after
+
+    def pending(self) -> list[Delta]:
+        """Returns the deltas since the stored revision, the oldest first."""
+        deltas: list[Delta] = []
+        delta = self.last
+        while delta is not None:
+            deltas.append(delta)
+            delta = delta.previous
+        deltas.reverse()
+        return deltas
+
+    def committed(self) -> Large:
+        """Returns the same revision without pending deltas."""
+        return Large(self.kind, self.rows, self.order, self.revision)
+
+    def summary(self) -> bytes:
+        """Returns the collection's encoding in a stored entry."""
+        expiring = 1 if self.kind == HASH and self.order.count else 0
+        header = HEADER.pack(self.kind, LARGE, expiring, self.rows.count)
+        return b"".join([header, _SUMMARY.pack(self.revision, 0, 0), _PADDING])
+
+    def attached_to(self, packed: bytes) -> Packed:
+        """Returns an entry that ends with `summary` as one that has these contents."""
+        entry = LargeEntry(packed)
+        entry.contents, entry.contents_bytes = self, self.memory
+        return Packed(entry)
+
+
+def large_in(packed: bytes) -> Large | None:
+    """Returns the contents that are attached to an entry, if any."""
+    if type(packed) is bytes:
+        return None
+    contents: Large = packed.contents  # type: ignore[attr-defined]
+    return contents
+
+
+def _inverse(tree: Node, splices: list[Splice]) -> list[Splice] | None:
+    undo: list[Splice] = []
+    shift = removed = 0
+    for start, stop, rows in splices:
+        removed += stop - start
+        if removed > MAX_UNDONE_ROWS:
+            return None
+        added = count_rows(rows)
+        undo.append((start + shift, start + shift + added, rows_between(tree, start, stop)))
+        shift += added - stop + start
+    return undo
+
+
+# The encoding of deltas.
+
+
+def new_delta(base: int, splices: Splices) -> Delta:
+    """Returns the delta of these splices. Its revision has 62 bits, which compiled code need not allocate."""
+    encoded = encode_splices(splices)
+    return Delta(base, xxh3_64_intdigest(encoded, base) >> 2 or 1, encoded)
+
+
+def encode_splices(splices: Splices) -> bytes:
+    parts: list[bytes] = []
+    for number, own in enumerate([splices[0], splices[1]]):
+        for start, stop, rows in own:
+            parts.append(_SPLICE.pack(number, start, stop, len(rows)))
+            parts.append(rows)
+    return b"".join(parts)
+
+
+def decode_splices(encoded: bytes) -> Splices:
+    """Raises ValueError if the splices are incomplete."""
+    rows: list[Splice] = []
+    order: list[Splice] = []
+    at = 0
+    while at + _SPLICE_BYTES <= len(encoded):
+        number, start, stop, size = _SPLICE.unpack_from(encoded, at)
+        at += _SPLICE_BYTES + size
+        (rows if number == ROWS else order).append((start, stop, encoded[at - size : at]))
+    if at != len(encoded):
+        raise ValueError("a splice is incomplete")
+    return rows, order
+
+
+def encode_deltas(deltas: Sequence[Delta]) -> bytes:
+    parts: list[bytes] = []
+    for delta in deltas:
+        parts.append(_DELTA.pack(delta.base, delta.revision, len(delta.splices)))
+        parts.append(delta.splices)
+    return b"".join(parts)
+
+
+def decode_deltas(encoded: bytes, at: int = 0) -> list[Delta]:
+    """Decodes the deltas from offset `at` on. Raises ValueError if they are incomplete."""
+    deltas: list[Delta] = []
+    while at + _DELTA_BYTES <= len(encoded):
+        base, revision, size = _DELTA.unpack_from(encoded, at)
+        at += _DELTA_BYTES + size
+        deltas.append(Delta(base, revision, encoded[at - size : at]))
+    if at != len(encoded):
+        raise ValueError("a delta is incomplete")
+    return deltas
+
+
+class Summary:
+    """The summary at offset `start` of an entry, with any deltas. Raises ValueError if it is damaged."""
+
+    def __init__(self, packed: bytes, start: int) -> None:
+        try:
+            kind, _, _, count = HEADER.unpack_from(packed, start)
+            revision, deltas, size = _SUMMARY.unpack_from(packed, start + _REVISION_AT)
+        except struct_error:
+            raise ValueError("the summary of a collection is incomplete") from None
+        end = start + _SUMMARY_END + size
+        self.kind: int = kind
+        self.count: int = count
+        self.revision: int = revision
+        self.source = packed[end - size : end].decode()
+        self.deltas = decode_deltas(packed, end) if deltas else []
+        self._packed = packed
+        self._start = start
+
+    def with_deltas(self, deltas: Sequence[Delta], source: str = "") -> Packed:
+        """Returns the same entry with other deltas."""
+        return with_deltas(self._packed, self._start, deltas, source)
+
+    def entry_from(self, base: Large, undone: Sequence[Delta] = ()) -> Packed | None:
+        """Returns the entry as it is stored; None if its deltas do not lead on from `base`.
+
+        The `undone` deltas are applied first. Raises ValueError if a delta is damaged.
+        """
+        large = Large(self.kind, base.rows, base.order, base.revision)
+        if large.revision != self.revision:
+            large = follow(large, [*undone, *self.deltas])
+        if large.revision != self.revision:
+            return None
+        if large.rows.count != self.count:
+            raise ValueError("the deltas of a collection do not fit its summary")
+        return large.attached_to(self._packed[: self._start] + large.summary())
+
+
+def follow(large: Large, deltas: Sequence[Delta]) -> Large:
+    """Applies those deltas of a chain that follow the revision. Raises ValueError if one is damaged."""
+    for delta in deltas:
+        if delta.base == large.revision:
+            large = large.applied(delta)
+    return large
+
+
+def with_deltas(packed: bytes, start: int, deltas: Sequence[Delta], source: str = "") -> Packed:
+    """Returns an entry whose summary begins at `start` as plain bytes, with these deltas."""
+    name = source.encode()
+    counts = _SUMMARY.pack(0, len(deltas), len(name))[8:]
+    return Packed(b"".join([without_deltas(packed, start), counts, name, encode_deltas(deltas)]))
+
+
+def without_deltas(packed: bytes, start: int) -> bytes:
+    """Returns an entry up to the revision in its summary, which is the same in all of its forms."""
+    return packed[: start + _REVISION_END]
+
+
+# Bounds on the work of one operation.
+
+
+def read_rows(tree: Node, start: int, stop: int, max_bytes: int) -> tuple[list[bytes], list[bytes]]:
+    """Returns the keys and values of a range of rows. Raises CollectionTooLarge if they are too many."""
+    if stop - start > MAX_ELEMENTS_AT_ONCE:
+        raise too_much_to_read(f"{stop - start:,} elements", f"{MAX_ELEMENTS_AT_ONCE:,}")
+    if tree.size > max_bytes and (size := offset_of(tree, stop) - offset_of(tree, start)) > max_bytes:
+        raise too_much_to_read(f"{size:,} bytes", f"max_message_bytes ({max_bytes:,})")
+    return decode_rows(rows_between(tree, start, stop))
+
+
+def too_much_to_read(amount: str, bound: str) -> CollectionTooLarge:
+    return CollectionTooLarge(
+        f"the operation would read {amount} at once, more than {bound}; read the collection in pages: "
+        "iterate over it in a client, or use HSCAN, SSCAN, ZSCAN, or ZRANGE and LRANGE with shorter ranges"
+    )
+
+
+def check_edited(count: int) -> None:
+    """Raises CollectionTooLarge if a write would change too many scattered rows."""
+    if count > MAX_EDITED_ELEMENTS:
+        raise CollectionTooLarge(
+            f"the operation would change {count:,} elements of a large collection at once, more than "
+            f"{MAX_EDITED_ELEMENTS:,}; send fewer at a time, or a shorter range"
+        )

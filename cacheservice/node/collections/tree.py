@@ -1,0 +1,330 @@
+"""A persistent, counted B+ tree of rows, each with a key and a value.
+
+Rows are addressed by rank, and can be found by key if the keys ascend. A change copies the nodes on its way
+and shares all others (path copying: Driscoll, Sarnak, Sleator and Tarjan, JCSS 1989). A leaf is one `bytes`,
+the concatenation of its rows:
+
+    sizes  uint8, uint8              of the key and the value, if both are below 255
+           or 255, uint16, uint32    big-endian
+    key, value
+
+Runs of rows have the same form in deltas, so they go from leaves to messages and files without conversion.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final, TypeAlias
+
+from mypy_extensions import mypyc_attr
+
+LEAF_BYTES = 1_536
+"""Maximum size of a leaf with more than one row."""
+FANOUT = 32
+NODE_BYTES: Final = 200
+"""Approximate memory of a node without its rows: the object, its `bytes`, its first key, its parent's slot."""
+
+_LONG: Final = 255
+_LONG_SIZES: Final = Struct(">BHI")
+_LONG_BYTES: Final = 7
+_BYTE: Final = [bytes((number,)) for number in range(_LONG)]
+
+Splice: TypeAlias = tuple[int, int, bytes]
+"""(start, stop, rows): replaces the rows with ranks from start to before stop by encoded rows."""
+
+
+@mypyc_attr(acyclic=True)  # The garbage collector need not visit a million leaves.
+class Node:
+    """The root of a subtree. Immutable. Only the root of an empty tree has no rows."""
+
+    __slots__ = ("children", "count", "data", "first", "memory", "size")
+
+    def __init__(
+        self, data: bytes, children: list[Node], first: bytes, count: int, size: int, memory: int
+    ) -> None:
+        self.data = data
+        """The rows of a leaf."""
+        self.children = children
+        """Empty for a leaf."""
+        self.first = first
+        """The key of the first row."""
+        self.count = count
+        """Number of rows."""
+        self.size = size
+        """Size of the encoded rows in bytes."""
+        self.memory = memory
+        """Approximate memory of the subtree in bytes."""
+
+
+_NO_CHILDREN: Final[list[Node]] = []
+EMPTY: Final = Node(b"", _NO_CHILDREN, b"", 0, 0, 0)
+
+
+# Runs of rows.
+
+
+def encode_row(key: bytes, value: bytes) -> bytes:
+    if len(key) < _LONG and len(value) < _LONG:
+        return b"".join([_BYTE[len(key)], _BYTE[len(value)], key, value])
+    return b"".join([_LONG_SIZES.pack(_LONG, len(key), len(value)), key, value])
+
+
+def _bounds(rows: bytes, at: int) -> tuple[int, int, int]:
+    """Returns where the key and the value of the row at offset `at` begin, and where the row ends."""
+    size = rows[at]
+    if size != _LONG:
+        return at + 2, at + 2 + size, at + 2 + size + rows[at + 1]
+    value = at + _LONG_BYTES + (rows[at + 1] << 8 | rows[at + 2])
+    size = rows[at + 3] << 24 | rows[at + 4] << 16 | rows[at + 5] << 8 | rows[at + 6]
+    return at + _LONG_BYTES, value, value + size
+
+
+def _skip(rows: bytes, at: int, count: int) -> int:
+    """Returns the offset `count` rows after the offset `at`."""
+    for _ in range(count):
+        size = rows[at]
+        at = at + 2 + size + rows[at + 1] if size != _LONG else _bounds(rows, at)[2]
+    return at
+
+
+def count_rows(rows: bytes) -> int:
+    """Returns the number of rows. Raises ValueError if the last one is incomplete."""
+    at = count = 0
+    end = len(rows)
+    try:
+        while at < end:
+            size = rows[at]
+            at = at + 2 + size + rows[at + 1] if size != _LONG else _bounds(rows, at)[2]
+            count += 1
+    except IndexError:
+        at = -1
+    if at != end:
+        raise ValueError("a row is incomplete")
+    return count
+
+
+def decode_rows(rows: bytes) -> tuple[list[bytes], list[bytes]]:
+    """Returns the keys and the values."""
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    at = 0
+    while at < len(rows):
+        key, value, at = _bounds(rows, at)
+        keys.append(rows[key:value])
+        values.append(rows[value:at])
+    return keys, values
+
+
+# Reading.
+
+
+def find(node: Node, key: bytes) -> tuple[int, bytes | None]:
+    """Returns the number of rows with lesser keys, and the key's value or None. O(log n)."""
+    rank = 0
+    while children := node.children:
+        low, high = 1, len(children)
+        while low < high:
+            middle = (low + high) >> 1
+            if children[middle].first <= key:
+                low = middle + 1
+            else:
+                high = middle
+        for index in range(low - 1):
+            rank += children[index].count
+        node = children[low - 1]
+    rows, at = node.data, 0
+    while at < len(rows):
+        start, value, at = _bounds(rows, at)
+        found = rows[start:value]
+        if found >= key:
+            return rank, rows[value:at] if found == key else None
+        rank += 1
+    return rank, None
+
+
+def rows_between(node: Node, start: int, stop: int) -> bytes:
+    """Returns the encoded rows with ranks from `start` to before `stop`. O(log n + rows returned)."""
+    runs: list[bytes] = []
+    if start < stop:
+        _collect(node, start, stop, runs)
+    return b"".join(runs)
+
+
+def _collect(node: Node, start: int, stop: int, runs: list[bytes]) -> None:
+    if not node.children:
+        first = _skip(node.data, 0, start)
+        end = node.size if stop >= node.count else _skip(node.data, first, stop - max(start, 0))
+        runs.append(node.data[first:end])
+    for child in node.children:
+        if stop <= 0:
+            break
+        if start < child.count:
+            _collect(child, start, stop, runs)
+        start -= child.count
+        stop -= child.count
+
+
+def offset_of(node: Node, rank: int) -> int:
+    """Returns the size in bytes of the encoded rows before `rank`. O(log n)."""
+    if rank >= node.count:
+        return node.size
+    offset = 0
+    for child in node.children:
+        if rank < child.count:
+            return offset + offset_of(child, rank)
+        rank -= child.count
+        offset += child.size
+    return _skip(node.data, 0, rank)
+
+
+def rank_at(node: Node, offset: int) -> int:
+    """Returns the number of rows that begin before the byte at `offset`. O(log n)."""
+    if offset >= node.size:
+        return node.count
+    rank = at = 0
+    for child in node.children:
+        if offset < child.size:
+            return rank + rank_at(child, offset)
+        rank += child.count
+        offset -= child.size
+    while at < offset:
+        at = _bounds(node.data, at)[2]
+        rank += 1
+    return rank
+
+
+# Writing.
+
+
+def updates(root: Node, values: dict[bytes, bytes | None]) -> list[Splice]:
+    """Returns the splices that give keys these values, where None removes the key. O(log n) for each."""
+    splices: list[Splice] = []
+    for key in sorted(values):
+        value = values[key]
+        rank, old = find(root, key)
+        if value != old:
+            splices.append((rank, rank if old is None else rank + 1, b"" if value is None else encode_row(key, value)))
+    return splices
+
+
+def spliced(root: Node, splices: list[Splice]) -> Node:
+    """Returns the tree after the splices, which must ascend, not overlap, and lie within the tree.
+
+    Takes O(log n) for each, however many rows it removes, and O(1) for each row that it inserts.
+    """
+    if not splices:
+        return root
+    nodes = _spliced(root, splices, 0)
+    while len(nodes) > 1:
+        nodes = _branches(nodes)
+    root = nodes[0] if nodes else EMPTY
+    while len(root.children) == 1:
+        root = root.children[0]
+    return root
+
+
+def _spliced(node: Node, splices: list[Splice], offset: int) -> list[Node]:
+    """Returns the nodes that replace `node`, whose first row has the rank `offset`.
+
+    The first splice may have begun in an earlier node, which then has its new rows.
+    """
+    if not node.children:
+        return _spliced_leaf(node, splices, offset)
+    children: list[Node] = []
+    last, index, is_sparse = node.children[-1], 0, False
+    for child in node.children:
+        end, first = offset + child.count, index
+        while index < len(splices) and (splices[index][0] < end or child is last):
+            index += 1
+        if first == index:
+            children.append(child)
+        else:
+            start, stop, _ = splices[index - 1]
+            if start >= offset or stop < end:
+                for new in _spliced(child, splices[first:index], offset):
+                    children.append(new)
+                    is_sparse = is_sparse or _is_sparse(new)
+            if stop > end:
+                index -= 1
+        offset = end
+    return _branches(_merged(children) if is_sparse else children)
+
+
+def _spliced_leaf(leaf: Node, splices: list[Splice], offset: int) -> list[Node]:
+    data, count = leaf.data, leaf.count
+    runs: list[bytes] = []
+    at = row = 0
+    for start, stop, rows in splices:
+        first, end = max(0, start - offset), min(leaf.count, stop - offset)
+        kept = len(data) if first == leaf.count else _skip(data, at, first - row)
+        runs.append(data[at:kept])
+        if rows and start >= offset:
+            runs.append(rows)
+            count += count_rows(rows)
+        at, row = _skip(data, kept, end - first), end
+        count -= end - first
+    runs.append(data[at:])
+    return _leaves(b"".join(runs), count)
+
+
+def _leaves(rows: bytes, count: int) -> list[Node]:
+    """Divides rows into leaves of about equal size. A large row gets a leaf of its own."""
+    limit = LEAF_BYTES
+    if len(rows) <= limit:
+        return [_leaf(rows, count)] if count else []
+    wanted = len(rows) // (len(rows) // limit + 1)
+    leaves: list[Node] = []
+    start = at = count = 0
+    while at < len(rows):
+        end = _bounds(rows, at)[2]
+        if count and (at - start >= wanted or end - start > limit):
+            leaves.append(_leaf(rows[start:at], count))
+            start, count = at, 0
+        at = end
+        count += 1
+    leaves.append(_leaf(rows[start:], count))
+    return leaves
+
+
+def _leaf(rows: bytes, count: int) -> Node:
+    key, value, _ = _bounds(rows, 0)
+    return Node(rows, _NO_CHILDREN, rows[key:value], count, len(rows), NODE_BYTES + len(rows) + value - key)
+
+
+def _branches(children: list[Node]) -> list[Node]:
+    """Divides nodes among parents, about equally."""
+    total, fanout = len(children), FANOUT
+    if total <= fanout:
+        return [_branch(children)] if children else []
+    parents = (total + fanout - 1) // fanout
+    return [_branch(children[total * at // parents : total * (at + 1) // parents]) for at in range(parents)]
+
+
+def _branch(children: list[Node]) -> Node:
+    count = size = 0
+    memory = NODE_BYTES
+    for child in children:
+        count += child.count
+        size += child.size
+        memory += child.memory
+    return Node(b"", children, children[0].first, count, size, memory)
+
+
+def _is_sparse(node: Node) -> bool:
+    return 3 * len(node.children) <= FANOUT if node.children else 3 * node.size <= LEAF_BYTES
+
+
+def _merged(nodes: list[Node]) -> list[Node]:
+    """Merges each sparse node with a neighbour, if the two fit into one."""
+    merged = [nodes[0]]
+    for node in nodes[1:]:
+        left = merged[-1]
+        if not (_is_sparse(left) or _is_sparse(node)):
+            merged.append(node)
+        elif not node.children and left.size + node.size <= LEAF_BYTES:
+            merged[-1] = _leaf(left.data + node.data, left.count + node.count)
+        elif node.children and len(left.children) + len(node.children) <= FANOUT:
+            merged[-1] = _branch(_merged(left.children + node.children))
+        else:
+            merged.append(node)
+    return merged

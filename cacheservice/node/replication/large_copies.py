@@ -1,0 +1,249 @@
+"""Gives another node the base that it lacks for a large collection: the missed deltas, or a copy in parts.
+
+The parts are staged there, and an ordinary change then makes them an entry. While they are on their way, the
+replica is told that the key is absent, so writes need not wait. Only a replica that is in sync for a journaled
+or strict key must have every write. See docs/design/collections.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from enum import Enum, auto
+
+from cacheservice.errors import format_key
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import timeout_for_size_ms
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.collections.large import Delta, Summary, encode_deltas
+from cacheservice.node.collections.parts import Progress
+from cacheservice.node.collections.stored import summary_start
+from cacheservice.node.operations import ABSENCE, Change
+from cacheservice.node.rebalancing.pacer import Pacer
+from cacheservice.node.replication.hints import Hints
+from cacheservice.node.shard import large, merging
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.takeover import Acks
+
+_log = logging.getLogger(__name__)
+
+PART_BYTES = 128 * 1024
+TIMEOUT_MS = 2_000
+ATTEMPTS = 4
+RETRY_SECONDS = 0.25
+FULL_RETRY_SECONDS = 5
+"""Pause after a node had no room for a collection."""
+COPIES_AT_ONCE = 4
+
+
+class _State(Enum):
+    ASKING = auto()
+    SENDING = auto()
+    REFUSED = auto()
+
+
+class _Copy:
+    """One collection on its way to one node."""
+
+    def __init__(self, node_id: str, key: str, *, if_room: bool) -> None:
+        self.node_id = node_id
+        self.key = key
+        self.if_room = if_room
+        self.state = _State.ASKING
+        self.is_missed = False
+        """Whether the node has missed a write, so that the key's state must follow the parts."""
+        self.waiters: list[Callable[[], None]] = []
+        self.outcome: asyncio.Future[bool | PeerUnreachable] = asyncio.get_running_loop().create_future()
+        """Whether the node had room, after the first attempt."""
+        self.task: asyncio.Task[None] | None = None
+
+
+class LargeCopies:
+    """Runs at most one copy for each node and key, for replication, handoff and reconciliation alike."""
+
+    def __init__(
+        self, shard: Shard, transport: Transport, ownership: Ownership, pacer: Pacer, hints: Hints, replicate: Callable[[Sequence[Change], int], Awaitable[Acks]]
+    ) -> None:
+        self.lacking: dict[tuple[str, str], _Copy | int] = {}
+        """By node and key: the running copy, or the revision that the next change has to begin from."""
+        self.completed = 0
+        """Number of collections that were sent in parts."""
+        self._replicate = replicate
+        self._shard = shard
+        self._transport = transport
+        self._ownership = ownership
+        self._pacer = pacer
+        self._hints = hints
+        self._copies: dict[_Copy, None] = {}
+        self._turns = asyncio.Semaphore(COPIES_AT_ONCE)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a node must not count as in sync yet, because it has missed a write of such a key."""
+        return any(
+            copy.is_missed
+            and (copy.state is not _State.REFUSED or self._ownership.is_strict(copy.key))
+            and copy.node_id not in self._ownership.holders(copy.key).in_sync
+            for copy in self._copies
+        )
+
+    async def stage(self, node_id: str, key: str, *, if_room: bool) -> bool:
+        """Sends the node what it lacks of the key's collection. Returns False if it has no room.
+
+        Raises PeerUnreachable.
+        """
+        outcome = await asyncio.shield(self._copy(node_id, key, if_room=if_room).outcome)
+        if isinstance(outcome, PeerUnreachable):
+            raise outcome
+        return outcome
+
+    def is_refused(self, node_id: str, key: str) -> bool:
+        """Whether a write must fail, because a node that needs the key's collection has no room for it."""
+        copy = self.lacking.get((node_id, key))
+        return isinstance(copy, _Copy) and copy.state is _State.REFUSED and not self._may_lack(copy)
+
+    def catch_up(self, node_id: str, key: str, resend: Callable[[], None]) -> None:
+        """Handles a replica that lacks the base of a write. Calls `resend` later, once that may succeed."""
+        if isinstance(self.lacking.get((node_id, key)), int) or large.stored(self._shard, key) is None:
+            asyncio.get_running_loop().call_soon(resend)
+            return
+        copy = self._copy(node_id, key, if_room=False)
+        copy.is_missed = True
+        copy.waiters.append(resend)
+        if self._may_lack(copy):
+            self._wake(copy)
+
+    def adapt(self, node_id: str, changes: Sequence[Change]) -> list[Change]:
+        """Returns the changes in the form that the node can use, given what it is `lacking`."""
+        adapted, room = list(changes), self._shard.max_response_bytes // 2
+        for row, change in enumerate(changes):
+            lack = self.lacking.get((node_id, change.key))
+            packed = None if lack is None else change.packed
+            if lack is None or packed is None or not (start := summary_start(packed)):
+                continue
+            if isinstance(lack, int):
+                del self.lacking[node_id, change.key]
+                summary = Summary(packed, start)
+                if (deltas := self._since([lack], summary.revision, room)) is not None:
+                    adapted[row] = change.with_entry(summary.with_deltas(deltas))
+                    room -= adapted[row].size
+            elif self._may_lack(lack):
+                lack.is_missed = True
+                adapted[row] = change.with_entry(None)
+                adapted[row].kind = ABSENCE
+        return adapted
+
+    def _may_lack(self, copy: _Copy) -> bool:
+        """Whether writes are acknowledged without the node, as if it had evicted the collection."""
+        if copy.state is _State.ASKING:
+            return False
+        guarantee = self._shard.namespaces.of(copy.key).guarantee
+        return (
+            guarantee is Guarantee.VOLATILE
+            or (guarantee is Guarantee.DURABLE and copy.state is _State.REFUSED)
+            or copy.node_id not in self._ownership.holders(copy.key).in_sync
+        )
+
+    def _since(self, bases: list[int], revision: int, max_bytes: int) -> list[Delta] | None:
+        deltas = self._shard.backlog.since(bases, revision)
+        return None if deltas is None or sum(each.size for each in deltas) > max_bytes else deltas
+
+    def _copy(self, node_id: str, key: str, *, if_room: bool) -> _Copy:
+        copy = self.lacking.get((node_id, key))
+        if not isinstance(copy, _Copy):
+            copy = self.lacking[node_id, key] = _Copy(node_id, key, if_room=if_room)
+            self._copies[copy] = None
+            copy.task = asyncio.create_task(self._run(copy))
+        return copy
+
+    def _wake(self, copy: _Copy) -> None:
+        for resend in copy.waiters:
+            asyncio.get_running_loop().call_soon(resend)
+        copy.waiters = []
+
+    async def _run(self, copy: _Copy) -> None:
+        name, is_settled = (copy.node_id, copy.key), False
+        try:
+            base = await self._attempt(copy)
+            while base is None and self._ownership.is_strict(copy.key) and self._is_replica(copy):
+                base = await self._attempt(copy)
+            is_settled = base is None and not self._ownership.is_strict(copy.key)
+            if base is not None and copy.is_missed and self._is_replica(copy):
+                self.lacking[name] = base
+                self._ownership.drop_stale((copy.key,))
+                sent = self._replicate([merging.full_state_of(self._shard, copy.key)], TIMEOUT_MS)
+                self._wake(copy)
+                await sent  # It leaves a hint if it fails.
+                is_settled = True
+        except PeerUnreachable as failure:
+            if not copy.outcome.done():
+                copy.outcome.set_result(failure)
+        finally:
+            found = self.lacking.get(name)
+            if found is copy or isinstance(found, int):
+                del self.lacking[name]
+            del self._copies[copy]
+            if copy.is_missed and not is_settled:
+                self._hints.add(copy.key)
+        self._wake(copy)
+
+    def _is_replica(self, copy: _Copy) -> bool:
+        ownership = self._ownership
+        return ownership.is_primary(copy.key) and copy.node_id in ownership.holders(copy.key).replicas
+
+    async def _attempt(self, copy: _Copy) -> int | None:
+        """Returns a recent revision that the node has. Returns None, after a pause, if it has no room."""
+        base = await self._send(copy)
+        if not copy.outcome.done():
+            copy.outcome.set_result(base is not None)
+        if base is None:
+            if copy.state is not _State.REFUSED and not copy.if_room:
+                _log.warning("%s has no room for a copy of %s", copy.node_id, format_key(copy.key))
+            copy.state = _State.REFUSED
+            self._wake(copy)
+            await asyncio.sleep(FULL_RETRY_SECONDS)
+        return base
+
+    async def _send(self, copy: _Copy) -> int | None:
+        shard, max_bytes = self._shard, self._shard.max_response_bytes // 2
+        held = [each for each in await self._call(copy, b"", 0) or () if each]
+        current = large.stored(shard, copy.key)
+        if current is None:
+            return 0
+        if (missed := self._since(held, current.revision, max_bytes // 2)) is not None:
+            return missed[0].base if missed else current.revision
+        if copy.state is _State.ASKING:
+            copy.state = _State.SENDING
+            self._wake(copy)
+        progress = Progress()
+        async with self._turns:
+            while not progress.is_complete:
+                if (current := large.stored(shard, copy.key)) is None:
+                    return 0
+                since = self._since([progress.revision], current.revision, max_bytes) if progress.staged else []
+                if since is None:
+                    progress, since = Progress(), []
+                part = encode_deltas(progress.next_part(current, since, min(PART_BYTES, max_bytes // 2)))
+                revisions = await self._call(copy, part, current.memory)
+                if revisions is None:
+                    return None
+                if revisions[0] != progress.staged:
+                    progress = Progress()
+                await self._pacer.sent(len(part))
+        self.completed += 1
+        return progress.revision
+
+    async def _call(self, copy: _Copy, part: bytes, size: int, attempts: int = ATTEMPTS) -> list[int] | None:
+        timeout_ms = timeout_for_size_ms(TIMEOUT_MS, len(part))
+        try:
+            return await self._transport.stage(
+                copy.node_id, copy.key, part, size=size, if_room=copy.if_room, timeout_ms=timeout_ms
+            )
+        except PeerUnreachable:
+            if attempts == 1 or copy.node_id not in self._ownership.configuration.members:
+                raise
+        self._wake(copy)  # A write that is sent again finds out whether the node is down.
+        await asyncio.sleep(RETRY_SECONDS)
+        return await self._call(copy, part, size, attempts - 1)

@@ -1,0 +1,144 @@
+"""Stores large collections in a shard, and rebuilds them from the deltas and parts of other nodes.
+
+In the store, such an entry refers to its contents. In a `Change` it is a summary with the deltas of its write,
+or with none, which only a node that has the same revision can use. See docs/design/collections.md.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.errors import InvalidArgument, NamespaceFull, format_key
+from cacheservice.node.collections import forms
+from cacheservice.node.collections.large import (
+    Large,
+    Summary,
+    decode_deltas,
+    decode_splices,
+    follow,
+    large_in,
+    with_deltas,
+    without_deltas,
+)
+from cacheservice.node.collections.stored import MAX_IDS_BYTES, start_of, summary_start
+from cacheservice.node.collections.tree import decode_rows
+from cacheservice.node.operations import UNRESOLVED, Change
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Packed, value_start, version_of
+
+ENTRY_BYTES: Final = MAX_IDS_BYTES + 16_384
+"""Upper bound of the memory that a large collection's entry takes beside its contents."""
+MAX_UNDONE_DELTAS: Final = 2_000
+_FIELD_BYTES: Final = 9
+
+
+def stored(shard: Shard, key: str) -> Large | None:
+    """Returns the contents of the key's entry, if that is a large collection."""
+    packed = shard.store.peek(key, shard.clock.now_ms())
+    return None if packed is None else large_in(packed)
+
+
+def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> None:
+    """Raises NamespaceFull or InvalidArgument unless a client may change the contents `before` to `large`."""
+    room = shard.part(key).max_bytes - ENTRY_BYTES
+    if large.memory > room and (before is None or large.rows.size > before.rows.size):
+        raise NamespaceFull(
+            f"{format_key(key)} would take {large.memory:,} bytes, more than its namespace has on a node "
+            f"({room:,}): remove elements, or raise the namespace's share or max_memory",
+            field="value",
+            bound=f"at most {room} bytes in the collection",
+        )
+    limit = max(shard.max_value_bytes, forms.MAX_PACKED_BYTES)
+    if large.last is not None and len(large.last.splices) > limit:
+        for _, _, rows in decode_splices(large.last.splices)[0]:
+            for value in decode_rows(rows)[1]:
+                if len(value) > limit + _FIELD_BYTES:
+                    bound = f"at most {limit} bytes (max_value_bytes of the nodes)"
+                    raise InvalidArgument.of("an element or a field's value", bound, str(len(value)))
+
+
+def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", cold: bool = False) -> Change:
+    """Stores an entry with these contents like `Shard.put`, and returns the change for the replicas.
+
+    `source` is the key whose collection the pending deltas change, if that is another one.
+    """
+    deltas, before, version = large.pending(), stored(shard, key), version_of(packed)
+    shard.staging.release(key, large.base)
+    shard.put(key, version, large.committed().attached_to(packed), cold)
+    shard.disk.edited(key, large.replaces if before is None else before.revision, deltas, large)
+    if shard.makes_deltas:
+        shard.backlog.add(deltas)
+    if large.pending_bytes > shard.max_response_bytes:
+        deltas = []
+    return Change(key, version, with_deltas(packed, start_of(packed, value_start(packed)), deltas, source))
+
+
+def rebuilt(shard: Shard, key: str, packed: Packed, start: int) -> Packed | None:
+    """Returns another node's entry, whose summary begins at `start`, with its contents.
+
+    Returns None if this node has no revision to apply the deltas to. Raises ValueError if they are damaged.
+    """
+    if large_in(packed) is not None:
+        return packed
+    summary, own = Summary(packed, start), stored(shard, key)
+    source = stored(shard, summary.source) if summary.source else None
+    bases = {summary.revision, *[delta.base for delta in summary.deltas]}
+    for known in [own, source, *shard.staging.all_of(key), Large(summary.kind)]:
+        if known is not None and known.revision in bases:
+            return summary.entry_from(known)
+    # After a failover, this node may be ahead of the new primary by writes that were never acknowledged.
+    undone = None if own is None else shard.backlog.back_to(bases, own.revision, MAX_UNDONE_DELTAS)
+    return None if own is None or undone is None else summary.entry_from(own, undone)
+
+
+def resolved(shard: Shard, change: Change, before: Change | None = None) -> Change:
+    """Returns a change whose entry has its contents, so that its base may go before it is merged.
+
+    Its kind is UNRESOLVED if the base is missing. `before` is an earlier result for the same key.
+    """
+    packed = change.packed
+    start = 0 if packed is None else summary_start(packed)
+    if packed is None or not start:
+        return change
+    earlier = None if before is None else before.packed
+    base = None if earlier is None else large_in(earlier)
+    try:
+        entry = None if base is None else Summary(packed, start).entry_from(base)
+        entry = entry or rebuilt(shard, change.key, packed, start)
+    except ValueError:
+        return change  # Merging it has the same outcome, and rejects it.
+    contents, own = None if entry is None else large_in(entry), stored(shard, change.key)
+    if contents is None:
+        return Change(change.key, change.version, None, kind=UNRESOLVED)
+    contents.replaces = 0 if own is None else own.revision
+    return change.with_entry(entry)
+
+
+def comparable_value(packed: Packed) -> bytes:
+    """Returns an entry's value in a form that is the same on all nodes that have the same contents."""
+    start = summary_start(packed)
+    return (without_deltas(packed, start) if start else packed)[value_start(packed) :]
+
+
+def stage(shard: Shard, key: str, sender: str, part: bytes, size: int, *, evicts: bool) -> list[int] | None:
+    """Adds a part, if any, to what the sender has staged. Returns the staged and the stored revision, or 0.
+
+    Returns None if there is no room for the `size` bytes of the whole collection. Raises InvalidArgument.
+    """
+    staged, store = shard.staging.get(key, sender), shard.part(key)
+    try:
+        deltas = decode_deltas(part)
+        if deltas and not deltas[0].base:
+            shard.staging.drop(key, sender)
+            staged = Large(0)
+            if size > store.limit + store.credit - (0 if evicts and store.evicts else store.bytes):
+                return None
+        if deltas and staged is not None and staged.revision == deltas[0].base:
+            staged = follow(staged, deltas).committed()
+            if not shard.staging.put(key, sender, staged):
+                return None
+            shard.disk.staged(key, part, deltas[0].base, staged.revision)
+    except ValueError as error:
+        raise InvalidArgument(f"a part of a collection is damaged: {error}", field="part") from None
+    own = stored(shard, key)
+    return [0 if staged is None else staged.revision, 0 if own is None else own.revision]
