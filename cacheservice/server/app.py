@@ -245,6 +245,8 @@ class NodeServer:
         )
         await self._http_server.start()
         self._redis.serve(self._gateway)
+        shard = self._node.shard
+        shard.recent_traffic.flush_soon = partial(asyncio.get_running_loop().call_soon, shard.traffic)
         loops: dict[str, Callable[[], Awaitable[None]]] = {
             "store": partial(maintain_store, self._node.shard, clock),
             "agreement": self._node.agreement.run,

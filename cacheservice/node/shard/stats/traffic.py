@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from random import Random
 from typing import Final
@@ -25,6 +25,8 @@ WRITE: Final = -1
 DELETE: Final = -2
 MAX_BUFFERED_KEYS: Final = 50
 """Number of sampled keys that are buffered before they are counted, which blocks for half a millisecond."""
+FLUSH_SOON_SAMPLES: Final = 40
+"""Number of buffered samples at which they are to be counted as soon as no caller waits for that."""
 
 Sample = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
 """A buffered sample: its weight; the keys; for each key the GetOutcome, WRITE or DELETE; for each key the
@@ -84,6 +86,8 @@ class Traffic(Sampler):
         self._by_name = {name: TrafficCounters() for name in names}
         self.by_caller: dict[str, TrafficCounters] = {}
         """Counters by caller, as of the last `flush`."""
+        self.flush_soon: Callable[[], object] | None = None
+        """Schedules a `flush` for after the response to the current request."""
 
     def sampled(self, size: int, now: int) -> Sequence[int]:
         """Returns the positions to record in a batch of `size` operations. Call it once per batch."""
@@ -98,6 +102,8 @@ class Traffic(Sampler):
         self._buffered_keys += len(keys)
         if self._buffered_keys >= MAX_BUFFERED_KEYS:
             self.flush(now)
+        elif len(self._buffer) == FLUSH_SOON_SAMPLES and self.flush_soon is not None:
+            self.flush_soon()
 
     def changed(self, keys: Sequence[str], kind: int, now: int) -> None:
         """Samples and records writes or deletions of the keys. `kind` is WRITE or DELETE."""

@@ -13,7 +13,13 @@ from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.sampler import MAX_PER_SECOND, WINDOW_MS, Sampler
-from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, MAX_NAMESPACES, OTHERS
+from cacheservice.node.shard.stats.traffic import (
+    FLUSH_SOON_SAMPLES,
+    MAX_BUFFERED_KEYS,
+    MAX_NAME_LENGTH,
+    MAX_NAMESPACES,
+    OTHERS,
+)
 from cacheservice.store import Store
 
 
@@ -30,6 +36,17 @@ def clock() -> ManualClock:
 @pytest.fixture
 def shard(clock: ManualClock) -> Shard:
     return shard_of(clock)
+
+
+def test_samples_are_counted_after_the_response_unless_the_buffer_fills_first(shard: Shard) -> None:
+    traffic, scheduled = shard.recent_traffic, []
+    traffic.flush_soon = lambda: scheduled.append(True)
+    for _ in range(FLUSH_SOON_SAMPLES):
+        reading.get(shard, Get("k"))
+    assert (len(scheduled), traffic.by_caller) == (1, {})
+    for _ in range(MAX_BUFFERED_KEYS - FLUSH_SOON_SAMPLES):
+        reading.get(shard, Get("k"))
+    assert (len(scheduled), traffic.by_caller[""].misses) == (1, MAX_BUFFERED_KEYS)
 
 
 def test_each_hit_saves_the_time_of_a_load(shard: Shard) -> None:
