@@ -120,6 +120,8 @@ class Primary:
             return self._commit_results(budget, operations, [result], [change], [0], set(), began)
         if not self._needs_confirmation(operation, result):
             return [result]
+        if not (self._needs_commit() or isinstance(result, CacheServiceError)):
+            return [_acknowledged(operation, result, 1)]
         changes = self._confirmations(operation, result)
         return self._commit_results(budget, operations, [result], changes, [0] * len(changes), {0}, began)
 
