@@ -95,11 +95,10 @@ func (f *flatRequest) setRPC(operation *pb.KeyOperation) bool {
 // unflatten turns the response to a flat request into the one that the batch would have got.
 func (b *batch) unflatten(request *pb.FlatRequest, response *pb.ExchangeResponse) error {
 	r := response.GetFlat()
-	if r != nil {
-		response.RingEpoch, response.ClockMs = r.GetRingEpoch(), r.GetClockMs()
-	} else if b.kind != setColumns || len(response.Errors) == 0 {
-		return nil // Only the failed write of a strict key has another form than its batch.
+	if r == nil {
+		return nil
 	}
+	response.RingEpoch, response.ClockMs = r.GetRingEpoch(), r.GetClockMs()
 	switch b.kind {
 	case getColumns, leasedGetColumns:
 		columns := &pb.GetResultColumns{Outcomes: []pb.GetOutcome{pb.GetOutcome(r.GetOutcome())}, Values: [][]byte{r.Value}}

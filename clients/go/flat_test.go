@@ -7,17 +7,13 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	. "cacheservice"
-	"cacheservice/cachetest"
 	pb "cacheservice/v1"
 )
 
@@ -120,24 +116,5 @@ func TestLockKeepsItsExactTTLWhenAlone(t *testing.T) {
 		var request pb.SetRequest
 		f.is(proto.Unmarshal(n.last.Load().GetFlat().GetValue(), &request), nil)
 		f.equal(request.ExactTtl, true)
-	})
-}
-
-// failingStream responds as a node does to the failed flat write of a strict key: with operations, not columns.
-type failingStream struct{ grpc.ClientStream }
-
-func (s failingStream) RecvMsg(message any) error {
-	err, response := s.ClientStream.RecvMsg(message), message.(*pb.ExchangeResponse)
-	response.Batch = &pb.ExchangeResponse_Operations{Operations: &pb.KeyResults{Results: []*pb.KeyResult{{}}}}
-	response.Errors = []*pb.ExchangeError{{Status: status.New(codes.InvalidArgument, "refused").Proto()}}
-	return err
-}
-
-func TestFailedFlatWriteOfAStrictKeyHasItsError(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		config := cachetest.NewServer(t).Config()
-		config.DialOptions = append(config.DialOptions, wrapStreams(func(s grpc.ClientStream) grpc.ClientStream { return failingStream{s} }))
-		f := newFixture(t, config)
-		f.is(errorOf(f.cache.Set(f.ctx, f.key, "a")), ErrInvalidArgument)
 	})
 }

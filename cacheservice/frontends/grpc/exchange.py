@@ -214,9 +214,11 @@ class Exchange:
         self, request: FlatRequest, session: Session, operation: Operation, results: list[Result]
     ) -> bytes:
         response = flat_codec.response(request, operation, results[0])
-        if response is None:
-            return self._encode_operations(request.batch_id, session, _ALL_VALID, results)
-        return self._serialize_flat(request, response)
+        if response is not None:
+            return self._serialize_flat(request, response)
+        if request.kind == flat.SET:
+            return self._encode_writes(request.batch_id, session, {}, Writes.of(results))
+        return self._encode_operations(request.batch_id, session, _ALL_VALID, results)
 
     def _serialize_flat(self, request: FlatRequest, response: FlatResponse) -> bytes:
         return response.serialize(request.batch_id, self._gateway.ring_epoch(), clock_ms())
