@@ -26,7 +26,7 @@ from cacheservice.client.batching.batch import (
     UpkeepBatch,
 )
 from cacheservice.client.batching.hot_keys import KnownHotKeys
-from cacheservice.client.batching.operations import RpcOperation
+from cacheservice.client.batching.operations import RequestOperation, RpcOperation
 from cacheservice.client.batching.router import Router
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
@@ -778,7 +778,7 @@ class Client(Commands[Value]):
         with self._cancellable:
             return await super()._call_irrevocable(rpc, idempotent=idempotent, first=first)
 
-    async def _execute_unary(self, operation: RpcOperation, extra_seconds: float) -> Any:
+    async def _execute_unary(self, operation: RequestOperation, extra_seconds: float) -> Any:
         with self._cancellable:
             return await super()._execute_unary(operation, extra_seconds)
 

@@ -27,6 +27,7 @@ from cacheservice.client.batching.operations import (
     DeleteIfVersion,
     Increment,
     RateLimit,
+    RequestOperation,
     RpcOperation,
     SetRpc,
     Touch,
@@ -616,12 +617,13 @@ class Commands(ABC, Generic[Value]):
     async def _perform_observed(self, operation: Operation) -> Any:
         key = operation.key
         with self._telemetry.span(operation.name):
-            if operation.is_write or not isinstance(operation, RpcOperation):
+            if operation.is_write or not isinstance(operation, RequestOperation):
                 return await self._change(operation)
             self._router()  # Binds the client to the running event loop, which has its own pops and copies.
             await self._pops.wait_for_returns(key, self._timeout)
             if self._near is not None and self._near.covers(key):
-                return await read_collection(self._near.copies, key, operation.request, self._read_collection)
+                copies, request = self._near.copies, operation.request
+                return operation.result_of(await read_collection(copies, key, request, self._read_collection))
             return await self._execute(operation)
 
     async def _push_back(self, request: Any) -> Any:
@@ -674,7 +676,7 @@ class Commands(ABC, Generic[Value]):
         router = self._router()
         if operation.size <= MAX_ON_STREAM and not extra_seconds:
             return router.execute(operation)
-        assert isinstance(operation, RpcOperation)
+        assert isinstance(operation, RequestOperation)
         return self._execute_unary(operation, extra_seconds)
 
     async def _change(self, operation: Operation, extra_seconds: float = 0) -> Any:
@@ -683,7 +685,7 @@ class Commands(ABC, Generic[Value]):
         with self._writing((operation.key,)):
             return await self._execute(operation, extra_seconds)
 
-    async def _execute_unary(self, operation: RpcOperation, extra_seconds: float) -> Any:
+    async def _execute_unary(self, operation: RequestOperation, extra_seconds: float) -> Any:
         key, kind = operation.key, operation.batch_type
         first = self._inspect(lambda router: router.stream(key).address) or ""
         if kind not in (LookupBatch, UpkeepBatch):

@@ -302,6 +302,14 @@ class _FlatKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatKind.Val
     """
     FLAT_KIND_COLLECTION_RPC: _FlatKind.ValueType  # 11
     """As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first."""
+    FLAT_KIND_HASH_GET: _FlatKind.ValueType  # 12
+    """Reads the hash field whose name is `value` -> `outcome` is GET_OUTCOME_HIT or GET_OUTCOME_MISS, and `value`."""
+    FLAT_KIND_HASH_SET: _FlatKind.ValueType  # 13
+    """Writes hash fields. `value` is a serialised HashSetRequest of less than 256 KiB that has only `fields`, each
+    with only `name` and then `value`. `first` is their time to live in milliseconds, and `second` 1 for if_absent.
+    `ttl_ms` is that of the hash, and `third` 1 for renews -> `outcome` is a CollectionOutcome, `version`, `first`
+    is replicas, `second` size, and `third` added.
+    """
 
 class FlatKind(_FlatKind, metaclass=_FlatKindEnumTypeWrapper):
     """The operation of a FlatRequest. Each comment names the fields that it uses, and after the arrow those of its
@@ -340,6 +348,14 @@ FLAT_KIND_KEY_RPC: FlatKind.ValueType  # 10
 """
 FLAT_KIND_COLLECTION_RPC: FlatKind.ValueType  # 11
 """As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first."""
+FLAT_KIND_HASH_GET: FlatKind.ValueType  # 12
+"""Reads the hash field whose name is `value` -> `outcome` is GET_OUTCOME_HIT or GET_OUTCOME_MISS, and `value`."""
+FLAT_KIND_HASH_SET: FlatKind.ValueType  # 13
+"""Writes hash fields. `value` is a serialised HashSetRequest of less than 256 KiB that has only `fields`, each
+with only `name` and then `value`. `first` is their time to live in milliseconds, and `second` 1 for if_absent.
+`ttl_ms` is that of the hash, and `third` 1 for renews -> `outcome` is a CollectionOutcome, `version`, `first`
+is replicas, `second` size, and `third` added.
+"""
 Global___FlatKind: _TypeAlias = FlatKind  # noqa: Y015
 
 @_typing.final
@@ -1671,7 +1687,8 @@ class FlatRequest(_message.Message):
 
     Set every field, even to 0, and no other field of the ExchangeRequest. The numbers then have fixed positions, and
     a node reads a message of less than 32 KiB without a protobuf parser. Other encodings mean the same, but are
-    slower. Errors are in `refused` or `errors`, and a result of 32 KiB or more has the form of a batch.
+    slower. Errors are in `refused` or `errors`, and a result of 32 KiB or more has the form of a batch. That form is
+    columns for the kinds up to SET, and `operations` for all others.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

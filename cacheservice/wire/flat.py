@@ -31,6 +31,8 @@ INCREMENT: Final = 8
 RATE_LIMIT: Final = 9
 KEY_RPC: Final = 10
 COLLECTION_RPC: Final = 11
+HASH_GET: Final = 12
+HASH_SET: Final = 13
 
 # The values of FlatPeerKind.
 PEER_GET: Final = 1
@@ -284,6 +286,73 @@ def read_response(message: bytes, tag: int = _FLAT_TAG) -> FlatResponse | None:
     return response
 
 
+def write_fields(fields: list[tuple[bytes, bytes]]) -> bytes:
+    """Returns a HashSetRequest with nothing but these names and values."""
+    out = BytesWriter()
+    for name, value in fields:
+        out.append(0x12)
+        name_bytes = 1 + _delimited_bytes(name) if name else 0
+        _write_length(out, name_bytes + (1 + _delimited_bytes(value) if value else 0))
+        if name:
+            _write_delimited(out, 0x0A, name)
+        if value:
+            _write_delimited(out, 0x12, value)
+    return out.getvalue()
+
+
+def read_fields(message: bytes) -> list[tuple[bytes, bytes]] | None:
+    """Reads what `write_fields` returns, up to 2 MiB, or returns None. The names may be invalid UTF-8."""
+    fields: list[tuple[bytes, bytes]] = []
+    at, size = 0, len(message)
+    while at < size:
+        if message[at] != 0x12:
+            return None
+        at, end = _span_at(message, at + 1)
+        if end > size:
+            return None
+        name_start = name_end = at
+        if at < end and message[at] == 0x0A:
+            name_start, name_end = _span_at(message, at + 1)
+        start = at = name_end
+        if at < end and message[at] == 0x12:
+            start, at = _span_at(message, at + 1)
+        if at != end:
+            return None
+        fields.append((message[name_start:name_end], message[start:end]))
+    return fields
+
+
+def hash_request(request: FlatRequest) -> Any:
+    """Returns the request of CollectionService that a valid HASH_GET or HASH_SET stands for."""
+    kind = collections_pb2.HashGetRequest if request.kind == HASH_GET else collections_pb2.HashSetRequest
+    message = kind()
+    fill_hash_request(message, request)
+    return message
+
+
+def fill_hash_request(message: Any, request: FlatRequest) -> None:
+    """Like `hash_request`, but fills an empty message."""
+    message.key = request.key
+    if request.kind == HASH_GET:
+        message.names.append(request.value.decode())
+        return
+    message.MergeFromString(request.value)
+    if request.first:
+        for field in message.fields:
+            field.ttl_seconds = request.first / 1_000
+    if request.second:
+        message.if_absent = True
+    if request.ttl_ms:
+        message.terms.ttl_seconds = request.ttl_ms / 1_000
+    if request.third:
+        message.terms.renews = True
+
+
+def varint_field(tag: int, number: int) -> bytes:
+    """Returns a message whose only field is this unsigned number."""
+    return _begin(tag, number).getvalue() if number else b""
+
+
 def _begin(tag: int, size: int) -> BytesWriter:
     """Begins a message whose field `flat` has `size` bytes."""
     out = BytesWriter()
@@ -321,9 +390,12 @@ def _write_length(out: BytesWriter, length: int) -> None:
 
 
 def _delimited_bytes(content: bytes) -> int:
-    """Returns the size of content below 2 MiB together with its length."""
-    size = len(content)
-    return size + (1 if size < 0x80 else 2 if size < 0x4000 else 3)
+    """Returns the size of content together with its length."""
+    size = length = len(content)
+    while length > 0x7F:
+        size += 1
+        length >>= 7
+    return size + 1
 
 
 def _start_of(message: bytes, tag: int, fixed_bytes: int) -> int:

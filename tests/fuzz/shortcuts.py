@@ -26,7 +26,15 @@ from cacheservice.rpc.http2.header_reader import HeaderReader
 from cacheservice.rpc.http2.headers import CallStatus, encode_headers, timeout_header, trailers
 from cacheservice.rpc.http2.refused_streams import MANY
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire.flat import FlatRequest, FlatResponse, read_request, read_response
+from cacheservice.v1.collections_pb2 import HashField, HashSetRequest
+from cacheservice.wire.flat import (
+    FlatRequest,
+    FlatResponse,
+    read_fields,
+    read_request,
+    read_response,
+    write_fields,
+)
 from cacheservice.wire.format import FieldCounter, parse_large
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
 from tests.unit.rpc.http2.test_header_reader import expect, read
@@ -138,7 +146,7 @@ def field_seeds() -> Iterator[bytes]:
 
 
 def read_flat(data: bytes) -> None:
-    """Reads a flat request or response without protobuf. Whatever is accepted must mean the same to it."""
+    """Reads a flat message or hash fields without protobuf. Whatever is accepted must mean the same to it."""
     readers: list[tuple[Any, Any]] = [
         (read_request, pb.ExchangeRequest),
         (read_response, pb.ExchangeResponse),
@@ -147,9 +155,16 @@ def read_flat(data: bytes) -> None:
         if (found := reader(data)) is not None:
             fields = kind().flat.DESCRIPTOR.fields_by_name
             assert kind.FromString(data) == kind(flat={name: getattr(found, name) for name in fields})
+    if (pairs := read_fields(data)) is not None:
+        with suppress(UnicodeDecodeError):  # The node refuses such a name.
+            expected = HashSetRequest(
+                fields=[HashField(name=name.decode(), value=value) for name, value in pairs]
+            )
+            assert HashSetRequest.FromString(data) == expected
 
 
 def flat_seeds() -> Iterator[bytes]:
     for value in (b"", bytes(200)):
         yield FlatRequest(pb.FLAT_KIND_SET, "k\N{EURO SIGN}", value, 1_000, -1).serialize()
         yield FlatResponse(pb.GET_OUTCOME_HIT, value, 1 << 63, -1).serialize(1, 2, 3)
+        yield write_fields([("\N{EURO SIGN}".encode(), value), (b"", b"1"), (b"name", b"\x12\x00")])

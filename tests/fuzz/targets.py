@@ -40,7 +40,7 @@ from cacheservice.server.codecs.peer import operation_from_proto
 from cacheservice.store import Entry, Store, pack
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire.flat import FlatRequest
+from cacheservice.wire.flat import FlatRequest, write_fields
 from cacheservice.wire.format import parse_request
 from tests.fuzz import resp, shortcuts
 from tests.unit.rpc.both_ends import Heard, joining
@@ -214,6 +214,12 @@ _MESSAGES: tuple[Message, ...] = (
             pb.ExchangeRequest(
                 flat=pb.FlatRequest(kind=pb.FLAT_KIND_INCREMENT, key="n", first=2, request_id=1)
             ),
+            pb.ExchangeRequest(
+                flat=pb.FlatRequest(
+                    kind=pb.FLAT_KIND_HASH_SET, key="h", value=write_fields([(b"a", b"1")]), request_id=2
+                )
+            ),
+            pb.ExchangeRequest(flat=pb.FlatRequest(kind=pb.FLAT_KIND_HASH_GET, key="h", value=b"a")),
             pb.ExchangeRequest(
                 flat=pb.FlatRequest(
                     kind=pb.FLAT_KIND_KEY_RPC,

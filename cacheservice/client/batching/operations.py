@@ -5,7 +5,7 @@ An operation travels alone (`flat_result`), in columns (`batch`), or in a list (
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Any, Final
 
@@ -34,6 +34,7 @@ from cacheservice.client.values.arguments import (
     checked_int64,
     checked_milliseconds,
     checked_seconds,
+    checked_text,
     checked_texts,
     checked_uint32,
     checked_uint64,
@@ -43,6 +44,7 @@ from cacheservice.client.values.results import RateLimitResult, SetResult
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_TTL_SECONDS, MIN_PERIOD_SECONDS
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import collections_pb2
 from cacheservice.wire import flat
 from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatResponse
 
@@ -56,7 +58,11 @@ _MISS: Final[int] = pb.GET_OUTCOME_MISS
 _ABSENT: Final[int] = pb.GET_OUTCOME_ABSENT
 _STORED: Final[int] = pb.SET_OUTCOME_STORED
 _TOUCHED: Final[int] = pb.TOUCH_OUTCOME_TOUCHED
+_DONE: Final[int] = collections_pb2.COLLECTION_OUTCOME_DONE
+_ALREADY_DONE: Final[int] = collections_pb2.COLLECTION_OUTCOME_ALREADY_DONE
 _LOOKUP: Final = flat.RPC_BY_REQUEST[pb.GetRequest]
+_HASH_GET: Final = flat.RPC_BY_REQUEST[collections_pb2.HashGetRequest]
+_HASH_SET: Final = flat.RPC_BY_REQUEST[collections_pb2.HashSetRequest]
 
 
 class Get(Operation):
@@ -246,7 +252,78 @@ class RateLimit(Operation):
         )
 
 
-class RpcOperation(Operation):
+class RequestOperation(Operation):
+    """An operation that has a `request` of a unary rpc, and so can be a call of its own."""
+
+    def __init__(
+        self, rpc: flat.Rpc, batch_type: type[OperationBatch], kind: int, key: str, value: bytes
+    ) -> None:
+        super().__init__(rpc.field, batch_type, kind, key, value)
+        self.rpc = rpc
+
+    @property
+    def request(self) -> Any:
+        raise NotImplementedError
+
+    def result_of(self, response: Any) -> Any:
+        return response
+
+    def result(self, message: pb.KeyResult) -> Any:
+        return self.result_of(self._field_in(message))
+
+    def _field_in(self, message: Any) -> Any:
+        is_collection = self.rpc.kind == flat.COLLECTION_RPC
+        return getattr(message.collection if is_collection else message, self.rpc.field)
+
+
+class HashOperation(RequestOperation):
+    @property
+    def request(self) -> Any:
+        return flat.hash_request(self)
+
+    def fill(self, message: pb.KeyOperation) -> None:
+        flat.fill_hash_request(self._field_in(message), self)
+
+
+class HashGet(HashOperation):
+    """Its result is the value of one field, or None."""
+
+    def __init__(self, key: str, name: object) -> None:
+        super().__init__(_HASH_GET, LookupBatch, flat.HASH_GET, key, checked_text("name", name).encode())
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        return _value_in(response)
+
+    def result_of(self, response: Any) -> Any:
+        fields = response.fields
+        return fields[0].value if fields else None
+
+
+class HashSet(HashOperation):
+    """Its result is a tuple of whether it was done, the version, size, replicas, and fields added."""
+
+    def __init__(
+        self, key: str, fields: Any, encode: Callable[[str, Any], bytes], field_ttl_ms: int, if_absent: Any
+    ) -> None:
+        pairs = [(checked_text("name", name).encode(), encode(key, value)) for name, value in fields.items()]
+        super().__init__(_HASH_SET, NonIdempotentBatch, flat.HASH_SET, key, flat.write_fields(pairs))
+        self.first, self.second = field_ttl_ms, 1 if if_absent else 0
+
+    def expire(self, ttl: Any, renew: Any) -> None:
+        """Takes the options of the hash's time to live."""
+        self.ttl_ms, self.third = checked_milliseconds("ttl", ttl), 1 if renew else 0
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        is_done = response.outcome in (_DONE, _ALREADY_DONE)
+        return is_done, response.version, response.second, response.first, response.third
+
+    def result_of(self, response: Any) -> Any:
+        state = response.state
+        is_done = state.outcome in (_DONE, _ALREADY_DONE)
+        return is_done, state.version, state.size, state.replicas, response.added
+
+
+class RpcOperation(RequestOperation):
     """The request of any unary rpc on a key. Its result is that rpc's response.
 
     `size` is that of the request's value, if it may be too large to be worth serialising here.
@@ -259,29 +336,23 @@ class RpcOperation(Operation):
         # Serialising tells the size, but is otherwise wasted on a request that joins a batch.
         is_measured = size < MAX_FLAT_BYTES and rpc is not _LOOKUP
         serialized: bytes = request.SerializeToString() if is_measured else b""
-        super().__init__(rpc.field, batch_type, rpc.kind, key, serialized)
+        super().__init__(rpc, batch_type, rpc.kind, key, serialized)
         self.first, self.size, self.nearest = rpc.number, max(size, self.size), nearest
-        self.request = request
-        self.rpc = rpc
+        self._request = request
+
+    @property
+    def request(self) -> Any:
+        return self._request
 
     def serialize(self) -> bytes:
         self.value = self.value or self.request.SerializeToString()
         return super().serialize()
-
-    def result_of(self, response: Any) -> Any:
-        return response
 
     def flat_result(self, response: FlatResponse) -> Any:
         return self.result_of(self.rpc.parse_response(response.value))
 
     def fill(self, message: pb.KeyOperation) -> None:
         self._field_in(message).CopyFrom(self.request)
-
-    def result(self, message: pb.KeyResult) -> Any:
-        return self.result_of(self._field_in(message))
-
-    def _field_in(self, message: Any) -> Any:
-        return getattr(message.collection if self.kind == flat.COLLECTION_RPC else message, self.rpc.field)
 
 
 class SetRpc(RpcOperation):
@@ -310,7 +381,7 @@ class DeleteIfVersion(RpcOperation):
 class UnaryOperation:
     """An operation as a unary call. All attempts of a write have the same request id."""
 
-    def __init__(self, operation: RpcOperation) -> None:
+    def __init__(self, operation: RequestOperation) -> None:
         self._request = operation.request
         self._rpc = operation.rpc
         self._first_sent_at = monotonic()

@@ -17,6 +17,8 @@ from cacheservice.client.batching.batch import LookupBatch, NonIdempotentBatch, 
 from cacheservice.client.batching.operations import (
     Delete,
     DeleteIfVersion,
+    HashGet,
+    HashSet,
     Increment,
     RateLimit,
     RpcOperation,
@@ -600,18 +602,17 @@ class SyncHash(SyncCollection[Value]):
         With `field_ttl`, these fields alone are removed after that many seconds. `ttl` applies to the whole
         hash. In a strict namespace, `field_ttl` raises InvalidArgument.
         """
-        seconds = checked_milliseconds("field_ttl", field_ttl) / 1000
-        request = self._set_request(fields)
-        request.if_absent = bool(if_absent)
-        if seconds:
-            for field in request.fields:
-                field.ttl_seconds = seconds
-        return added_by(self._write(request, options))
+        write = self._set(fields, "fields", checked_milliseconds("field_ttl", field_ttl), if_absent)
+        if options:
+            if not options.keys() <= {"ttl", "renew"}:
+                return added_by(self._write(write.request, options))
+            write.expire(options.get("ttl"), options.get("renew"))
+        return MembersWrite(*self._client.perform(write))
 
     def get(self, name: str) -> Value | None:
         """Returns the value of a field, or None."""
-        fields = self._get((checked_text("name", name),)).fields
-        return self._client.values.read(name, fields[0].value, None) if fields else None
+        data = self._client.perform(HashGet(self.key, name))
+        return None if data is None else self._client.values.read(name, data, None)
 
     def get_many(self, names: Iterable[str]) -> dict[str, Value]:
         """Returns the values of the given fields that exist."""
@@ -657,14 +658,12 @@ class SyncHash(SyncCollection[Value]):
         """Returns the number of fields."""
         return int(self._get((_ANY_NAME,)).size)
 
-    def _set_request(self, fields: Mapping[str, Value], argument: str = "fields") -> pb.HashSetRequest:
+    def _set(self, fields: Mapping[str, Value], argument: str, field_ttl_ms: int, if_absent: bool) -> HashSet:
         check_mapping(argument, fields, "names to values")
-        request = pb.HashSetRequest(key=self.key)
-        add, encode = (request.fields.add, self._client.values.encode)
-        for name, value in fields.items():
-            field = add()
-            field.name, field.value = (checked_text("name", name), encode(self.key, value))
-        return request
+        return HashSet(self.key, fields, self._client.values.encode, field_ttl_ms, if_absent)
+
+    def _set_request(self, fields: Mapping[str, Value], argument: str) -> Any:
+        return self._set(fields, argument, 0, False).request
 
     def _get(self, names: Iterable[str]) -> Any:
         return self._read(pb.HashGetRequest(key=self.key, names=names))

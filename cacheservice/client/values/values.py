@@ -130,8 +130,7 @@ class Values(Generic[Value]):
     def read(self, key: str, data: bytes, default: Default) -> Value | Default:
         """Decodes a value. Returns `default` if that fails, so that undecodable values count as misses."""
         if self.is_plain:
-            value: Any = data
-            return cast("Value", value)
+            return data  # type: ignore[return-value]
         try:
             return self.decode(key, data)
         except UndecodableValue as error:

@@ -235,14 +235,24 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
     if_absent = request.if_absent
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        now = stored.now
-        values = {
-            name: (value, now + ttl_ms if ttl_ms else NEVER) for name, (value, ttl_ms) in fields.items()
-        }
-        edit, added = stored.as_hash().set(values, if_absent=if_absent)
+        edit, added = set_hash_fields(stored, fields, if_absent)
         return edit, pb.HashSetResponse(added=added)
 
     return _write(request, write, idempotent=True)
+
+
+def set_hash_fields(
+    stored: StoredCollection, fields: dict[bytes, tuple[bytes, int]], if_absent: bool
+) -> tuple[Edit | None, int]:
+    """Sets fields to a value and a time to live in ms. Returns the edit, and how many fields are new."""
+    now = stored.now
+    values = {name: (value, now + ttl_ms if ttl_ms else NEVER) for name, (value, ttl_ms) in fields.items()}
+    return stored.as_hash().set(values, if_absent=if_absent)
+
+
+def hash_value(stored: StoredCollection, name: bytes) -> bytes | None:
+    found = stored.as_hash().get([name])
+    return found[name][0] if found else None
 
 
 def _hash_get(request: pb.HashGetRequest) -> ReadCollection:

@@ -29,7 +29,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.columns import Row
 from cacheservice.node.shard.response_size import result_bytes
-from cacheservice.server.codecs import collections, decode, encode
+from cacheservice.server.codecs import collections, decode, encode, flat_hashes
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.peer import key_operation
 from cacheservice.wire import flat
@@ -83,6 +83,8 @@ def _operation(request: FlatRequest, bounds: Bounds) -> Operation:
     key = decode.key_(request.key)
     if kind == flat.DELETE:
         return Delete(key)
+    if kind == flat.HASH_GET:
+        return flat_hashes.get(request)
     if kind == flat.RATE_LIMIT:
         limit = _within("limit", request.first, 0, _MAX_UINT32)
         burst = _within("burst", request.second, 0, _MAX_UINT32)
@@ -95,7 +97,13 @@ def _operation(request: FlatRequest, bounds: Bounds) -> Operation:
         return Increment(key, request.first, request.second, ttl_ms, if_present)
     if kind == flat.TOUCH:
         return Touch(key, ttl_ms)
-    raise InvalidArgument.of("kind", f"a FlatKind, 1 to {flat.COLLECTION_RPC}", str(kind))
+    if kind == flat.HASH_SET:
+        _check_size(request.value)
+        _within("first", request.first, 0, _MAX_TTL_MS)
+        _within("if_absent", request.second, 0, 1)
+        _within("renews", request.third, 0, 1)
+        return flat_hashes.set_(request)
+    raise InvalidArgument.of("kind", f"a FlatKind, 1 to {flat.HASH_SET}", str(kind))
 
 
 def _rpc(request: FlatRequest, bounds: Bounds) -> Operation:
@@ -103,13 +111,17 @@ def _rpc(request: FlatRequest, bounds: Bounds) -> Operation:
     rpc = (flat.COLLECTION_RPCS if is_collection else flat.KEY_RPCS).get(request.first)
     if rpc is None:
         raise InvalidArgument.of("first", "the field number of an rpc's request", str(request.first))
-    if len(request.value) >= CHECKED_BYTES:  # Only in a batch are its fields counted step by step.
-        raise InvalidArgument.of("value", f"less than {CHECKED_BYTES} bytes", f"{len(request.value)} bytes")
+    _check_size(request.value)
     sent = parse_request(rpc.request_type.FromString, request.value)
     decoded = collections.decode(sent) if is_collection else key_operation(rpc.field, sent, bounds)
     if decoded.key != request.key:
         raise InvalidArgument.of("key", "the key of the request in value", "another")
     return decoded
+
+
+def _check_size(message: bytes) -> None:
+    if len(message) >= CHECKED_BYTES:  # Only in a batch are its fields counted step by step.
+        raise InvalidArgument.of("value", f"less than {CHECKED_BYTES} bytes", f"{len(message)} bytes")
 
 
 def _within(field: str, number: int, lowest: int, highest: int) -> int:
@@ -120,7 +132,7 @@ def _within(field: str, number: int, lowest: int, highest: int) -> int:
 
 def response(request: FlatRequest, executed: Operation, result: Result) -> FlatResponse | None:
     """Encodes the result of `operation`. Returns None for an error, and for a result that is too large."""
-    if request.kind >= flat.KEY_RPC:
+    if request.kind == flat.KEY_RPC or request.kind == flat.COLLECTION_RPC:
         size = result_bytes(executed, result)
         if isinstance(result, CollectionRead) and result.values is not None:
             size += sum([len(value) for value in result.values])
@@ -137,7 +149,9 @@ def response(request: FlatRequest, executed: Operation, result: Result) -> FlatR
     if isinstance(result, RateLimitResult):
         retry_ms, reset_ms = result.retry_after_ms, result.reset_after_ms
         return FlatResponse(int(result.allowed), b"", result.version, result.remaining, retry_ms, reset_ms)
-    return None
+    if isinstance(result, CollectionRead):
+        return flat_hashes.found(result)
+    return flat_hashes.written(result) if isinstance(result, CollectionWritten) else None
 
 
 def _rpc_response(result: Result) -> Any:

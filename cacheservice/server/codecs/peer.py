@@ -47,6 +47,7 @@ from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections, decode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
+from cacheservice.wire.flat import FlatRequest, hash_request
 from cacheservice.wire.status import from_status
 
 _OUTCOMES: Final = {outcome.value: outcome for outcome in GetOutcome}
@@ -127,7 +128,10 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
         case Renew(key, lease_token):
             message.renew.CopyFrom(cache_pb2.HeldLease(key=key, lease_token=lease_token))
         case ReadCollection() | WriteCollection():
-            collections.fill_operation(message.collection, operation.request)
+            asked = operation.request
+            collections.fill_operation(
+                message.collection, hash_request(asked) if isinstance(asked, FlatRequest) else asked
+            )
         case Transaction():
             sent, transaction = operation.request, message.transaction
             transaction.protocol_version, transaction.database = sent.version, sent.database

@@ -35,7 +35,7 @@ from cacheservice.server.peers.requests import (
     unreachable,
 )
 from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.wire.flat import PEER_GET, PEER_SET, FlatPeerRequest, FlatResponse
+from cacheservice.wire.flat import PEER_GET, PEER_SET, FlatPeerRequest, FlatRequest, FlatResponse
 
 _log = logging.getLogger(__name__)
 
@@ -146,7 +146,8 @@ class ForwardRequest(_ClientRequest):
             if isinstance(row, Set):
                 size += len(row.value)
             elif isinstance(row, (ReadCollection, WriteCollection)):
-                size += row.request.ByteSize()
+                sent = row.request
+                size += len(sent.key) + len(sent.value) if isinstance(sent, FlatRequest) else sent.ByteSize()
             elif isinstance(row, Transaction):
                 size += row.request.size()
         kind = "" if alone else f"forward {hops_left} {route.term} {route.caller}"

@@ -492,6 +492,13 @@ const (
 	FlatKind_FLAT_KIND_KEY_RPC FlatKind = 10
 	// As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first.
 	FlatKind_FLAT_KIND_COLLECTION_RPC FlatKind = 11
+	// Reads the hash field whose name is `value` -> `outcome` is GET_OUTCOME_HIT or GET_OUTCOME_MISS, and `value`.
+	FlatKind_FLAT_KIND_HASH_GET FlatKind = 12
+	// Writes hash fields. `value` is a serialised HashSetRequest of less than 256 KiB that has only `fields`, each
+	// with only `name` and then `value`. `first` is their time to live in milliseconds, and `second` 1 for if_absent.
+	// `ttl_ms` is that of the hash, and `third` 1 for renews -> `outcome` is a CollectionOutcome, `version`, `first`
+	// is replicas, `second` size, and `third` added.
+	FlatKind_FLAT_KIND_HASH_SET FlatKind = 13
 )
 
 // Enum value maps for FlatKind.
@@ -509,6 +516,8 @@ var (
 		9:  "FLAT_KIND_RATE_LIMIT",
 		10: "FLAT_KIND_KEY_RPC",
 		11: "FLAT_KIND_COLLECTION_RPC",
+		12: "FLAT_KIND_HASH_GET",
+		13: "FLAT_KIND_HASH_SET",
 	}
 	FlatKind_value = map[string]int32{
 		"FLAT_KIND_UNSPECIFIED":    0,
@@ -523,6 +532,8 @@ var (
 		"FLAT_KIND_RATE_LIMIT":     9,
 		"FLAT_KIND_KEY_RPC":        10,
 		"FLAT_KIND_COLLECTION_RPC": 11,
+		"FLAT_KIND_HASH_GET":       12,
+		"FLAT_KIND_HASH_SET":       13,
 	}
 )
 
@@ -3245,7 +3256,8 @@ func (x *KeyOperations) GetOperations() []*KeyOperation {
 //
 // Set every field, even to 0, and no other field of the ExchangeRequest. The numbers then have fixed positions, and
 // a node reads a message of less than 32 KiB without a protobuf parser. Other encodings mean the same, but are
-// slower. Errors are in `refused` or `errors`, and a result of 32 KiB or more has the form of a batch.
+// slower. Errors are in `refused` or `errors`, and a result of 32 KiB or more has the form of a batch. That form is
+// columns for the kinds up to SET, and `operations` for all others.
 type FlatRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in ExchangeRequest, whose own batch_id, timeout_ms, deadline_ms and attempt are ignored.
@@ -6432,7 +6444,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fTouchOutcome\x12\x1d\n" +
 	"\x19TOUCH_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15TOUCH_OUTCOME_TOUCHED\x10\x01\x12\x1b\n" +
-	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x02*\xb2\x02\n" +
+	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x02*\xe2\x02\n" +
 	"\bFlatKind\x12\x19\n" +
 	"\x15FLAT_KIND_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rFLAT_KIND_GET\x10\x01\x12\x19\n" +
@@ -6446,7 +6458,9 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x14FLAT_KIND_RATE_LIMIT\x10\t\x12\x15\n" +
 	"\x11FLAT_KIND_KEY_RPC\x10\n" +
 	"\x12\x1c\n" +
-	"\x18FLAT_KIND_COLLECTION_RPC\x10\v2\xf8\n" +
+	"\x18FLAT_KIND_COLLECTION_RPC\x10\v\x12\x16\n" +
+	"\x12FLAT_KIND_HASH_GET\x10\f\x12\x16\n" +
+	"\x12FLAT_KIND_HASH_SET\x10\r2\xf8\n" +
 	"\n" +
 	"\fCacheService\x12@\n" +
 	"\x03Get\x12\x1b.cacheservice.v1.GetRequest\x1a\x1c.cacheservice.v1.GetResponse\x12@\n" +

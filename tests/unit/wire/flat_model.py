@@ -52,6 +52,17 @@ def _fill(operation: pb.KeyOperation, flat: pb.FlatRequest) -> None:
             request = operation.rate_limit
             request.key, request.period_seconds = flat.key, flat.ttl_ms / 1_000
             request.limit, request.burst, request.cost = flat.first, flat.second, flat.third
+        case pb.FLAT_KIND_HASH_GET:
+            operation.collection.hash_get.key = flat.key
+            operation.collection.hash_get.names.append(flat.value.decode())
+        case pb.FLAT_KIND_HASH_SET:
+            write = operation.collection.hash_set
+            write.MergeFromString(flat.value)
+            write.key, write.if_absent = flat.key, bool(flat.second)
+            for field in write.fields:
+                field.ttl_seconds = flat.first / 1_000
+            if flat.ttl_ms or flat.third:
+                write.terms.ttl_seconds, write.terms.renews = flat.ttl_ms / 1_000, bool(flat.third)
         case _:
             parent: Any = operation if flat.kind == pb.FLAT_KIND_KEY_RPC else operation.collection
             getattr(parent, parent.DESCRIPTOR.fields_by_number[flat.first].name).MergeFromString(flat.value)
@@ -93,6 +104,20 @@ def _fill_result(result: pb.KeyResult, request: pb.FlatRequest, flat: pb.FlatRes
             response.allowed, response.remaining, response.version = outcome == 1, flat.first, version
             response.retry_after_seconds = flat.second / 1_000
             response.reset_after_seconds = flat.third / 1_000
+        case pb.FLAT_KIND_HASH_GET:
+            result.collection.hash_get.SetInParent()
+            if outcome != pb.GET_OUTCOME_MISS:
+                assert outcome == pb.GET_OUTCOME_HIT
+                result.collection.hash_get.fields.add(name=request.value.decode(), value=flat.value)
+        case pb.FLAT_KIND_HASH_SET:
+            result.collection.hash_set.added = flat.third
+            state = result.collection.hash_set.state
+            state.outcome, state.version, state.replicas, state.size = (
+                outcome,
+                version,
+                flat.first,
+                flat.second,
+            )
         case _:
             operation: Any = as_batch(request).operations.operations[0]
             parent: Any = result

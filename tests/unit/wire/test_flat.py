@@ -73,13 +73,32 @@ def test_lengths_take_one_to_three_bytes() -> None:
         check_response({**response, "value": bytes(size)})
 
 
+def check_fields(fields: list[tuple[str, bytes]]) -> bytes:
+    written = flat.write_fields([(name.encode(), value) for name, value in fields])
+    message = collections_pb2.HashSetRequest(
+        fields=[collections_pb2.HashField(name=name, value=value) for name, value in fields]
+    )
+    assert written == message.SerializeToString()
+    return written
+
+
+@given(st.lists(st.tuples(st.text(), st.binary())))
+def test_hash_fields_are_those_of_protobuf(fields: list[tuple[str, bytes]]) -> None:
+    assert flat.read_fields(check_fields(fields)) == [(name.encode(), value) for name, value in fields]
+
+
+def test_hash_fields_of_any_size_are_written() -> None:
+    for size in (*range(120, 130), *range(16_375, 16_386), 2**21 - 1, 2**21):
+        check_fields([("name", bytes(size))])
+
+
 def test_a_large_request_is_left_to_protobuf() -> None:
     message = FlatRequest(flat.SET, "k", bytes(MAX_FLAT_BYTES)).serialize()
     assert flat.read_request(message) is None
     assert pb.ExchangeRequest.FromString(message).flat.value == bytes(MAX_FLAT_BYTES)
 
 
-@pytest.mark.parametrize("seed_number", range(4))
+@pytest.mark.parametrize("seed_number", range(6))
 def test_a_damaged_message_is_refused_or_read_as_protobuf_reads_it(seed_number: int) -> None:
     message = list(flat_seeds())[seed_number]
     for position in range(len(message) + 1):

@@ -11,7 +11,7 @@ import pytest
 from google.protobuf.message import Message
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.limits import MAX_KEY_BYTES, MAX_TTL_SECONDS
+from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_MEMBER_BYTES, MAX_TTL_SECONDS
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as collections
@@ -42,6 +42,33 @@ def rpc(request: Any) -> pb.FlatRequest:
     return step(row.kind, request.key, first=row.number, value=request.SerializeToString())
 
 
+def hash_get(name: str, key: str = "h") -> pb.FlatRequest:
+    return step(flat.HASH_GET, key, value=name.encode())
+
+
+def hash_set(*fields: tuple[str, bytes], key: str = "h", **numbers: int) -> pb.FlatRequest:
+    request = collections.HashSetRequest(
+        fields=[collections.HashField(name=name, value=value) for name, value in fields]
+    )
+    return step(flat.HASH_SET, key, value=request.SerializeToString(), **numbers)
+
+
+WHOLE_HASH = rpc(collections.HashGetRequest(key="h", for_copy=True))
+HASHES = [
+    hash_get("a"),
+    hash_set(),
+    *2 * [hash_set(("a", b"1"), ("\N{EURO SIGN}", b""), ("a", b"2"), ttl_ms=DAY_MS)],
+    *map(hash_get, "ab\N{EURO SIGN}"),
+    hash_set(("a", b"3"), ("b", b"4"), first=2 * DAY_MS, second=1, ttl_ms=3 * DAY_MS),
+    WHOLE_HASH,
+    hash_set(("b" * MAX_MEMBER_BYTES, b"5"), ttl_ms=4 * DAY_MS, third=1),
+    WHOLE_HASH,
+    *(
+        each
+        for key in "uvwxyz"
+        for each in (hash_set(("a", b"1"), key=key), *[hash_get(name, key) for name in "ab"])
+    ),
+]
 READS = [step(flat.GET), step(flat.GET_NEAREST)]
 SUCCESSES = [
     *READS,
@@ -75,6 +102,7 @@ SUCCESSES = [
     rpc(collections.ListPushRequest(key="list", elements=[b"a", b"b", b"c"])),
     rpc(collections.ListPopRequest(key="list")),
     rpc(collections.ListRangeRequest(key="list")),
+    *HASHES,
 ]
 IN_THE_FORM_OF_BATCHES = [
     *2 * [step(flat.GET_OR_LEASE)],
@@ -84,6 +112,8 @@ IN_THE_FORM_OF_BATCHES = [
     rpc(collections.ListPushRequest(key="list", elements=[b"a", LARGE])),
     rpc(collections.ListRangeRequest(key="list")),
     rpc(collections.ListPopRequest(key="list")),
+    hash_set(("a", LARGE)),
+    hash_get("a"),
 ]
 ERRORS = [
     *(step(kind, key) for kind in range(flat.GET, flat.KEY_RPC) for key in ("", "\N{EURO SIGN}" * 342)),
@@ -108,6 +138,14 @@ ERRORS = [
     rpc(pb.GetRequest(key="k", lease=pb.LeaseOptions(wait_ms=1))),
     rpc(collections.ListPushRequest(key="text", elements=[b"a"])),
     rpc(collections.ListRangeRequest(key="k", count=2**31)),
+    *(hash_get("a", key) for key in ("", "text")),
+    *(hash_set(("a", b""), key=key) for key in ("", "text")),
+    *(hash_get("n" * size) for size in (0, MAX_MEMBER_BYTES + 1)),
+    *(hash_set(("n" * size, b"")) for size in (0, MAX_MEMBER_BYTES + 1)),
+    hash_set(*[("a", b"")] * (MAX_BATCH + 1)),
+    hash_set(("a", b""), ttl_ms=TOO_LONG_MS),
+    hash_set(("a", b""), first=TOO_LONG_MS),
+    hash_set(("a", b""), third=1),
 ]
 
 
@@ -119,6 +157,8 @@ def comparable(message: Message) -> dict[str, Any]:
             return comparable(value)
         if name.startswith(("version", "token", "ring_epoch", "clock_ms")):
             return bool(value)
+        if name == "ttl_ms" and isinstance(value, int):
+            return round(value / 3_600_000)
         return round(value / 3_600) if name.endswith("_seconds") else value
 
     fields = {
@@ -162,7 +202,11 @@ async def compare(
         responses.append(response)
         if response.HasField("flat"):
             response = as_batch_response(request, response.flat)
-        assert outcome_of(response) == outcome_of(await ask(batches, as_batch(request))), number
+        expected = await ask(batches, as_batch(request))
+        if request.kind == flat.HASH_GET and responses[-1].HasField("flat"):
+            found = expected.operations.results[0].collection.hash_get
+            found.size = found.version = 0  # The flat response has only the value.
+        assert outcome_of(response) == outcome_of(expected), number
         lookup = as_batch(rpc(pb.GetRequest(key=request.key)))
         assert outcome_of(await ask(flats, lookup)) == outcome_of(await ask(batches, lookup)), number
     for call in calls:
@@ -189,19 +233,40 @@ async def test_forwarded_and_strict_keys_give_the_same_results(stack: AsyncExitS
         for key in keys:
             while isinstance(outcome_of(*await exchange(channel, as_batch(step(flat.GET, key)))), type):
                 await asyncio.sleep(0.01)  # Strict keys are served once the nodes have agreed on a term.
+        channels.append(channel)
         return channel
 
+    channels: list[grpc.aio.Channel] = []
     keys = [f"strict:{number}" for number in range(6)]
     kinds = (flat.SET, flat.GET, flat.INCREMENT, flat.DELETE)
     strict = [step(kind, key, value=b"1") for key in keys for kind in kinds]
     responses = await compare(start_cluster, [*SUCCESSES, *strict], is_canonical=True)
     assert all(response.HasField("flat") for response in responses)
+    for kind in (flat.INCREMENT, flat.SET):  # The write fails, because it has the id of the increment.
+        request = step(kind, keys[0], request_id=10_000, timeout_ms=10_000)
+        [response] = await exchange(channels[0], pb.ExchangeRequest(flat=request))
+    assert (outcome_of(response), response.set.versions[:]) == (InvalidArgument, [0])
 
 
 async def test_leases_and_large_results_have_the_form_of_batches(start_node: StartNode) -> None:
     responses = await compare(start_node, IN_THE_FORM_OF_BATCHES, is_canonical=True)
     forms = [response.WhichOneof("batch") for response in responses]
-    assert forms == ["get", "flat", "flat", "get", "get", "operations", "flat", "operations", "operations"]
+    assert forms[:5] == ["get", "flat", "flat", "get", "get"]
+    assert forms[5:] == ["operations", "flat", "operations", "operations", "flat", "operations"]
+
+
+@pytest.mark.parametrize("added", [1, 200])
+@pytest.mark.parametrize("is_flat_first", [True, False])
+async def test_both_attempts_of_a_hash_set_have_one_result(
+    start_node: StartNode, added: int, is_flat_first: bool
+) -> None:
+    write = hash_set(*[(str(name), b"") for name in range(added)], request_id=7, timeout_ms=10_000)
+    attempts, channel = [pb.ExchangeRequest(flat=write), as_batch(write)], await start_node()
+    for attempt in attempts if is_flat_first else attempts[::-1]:
+        [response] = await exchange(channel, attempt)
+        if response.HasField("flat"):
+            response = as_batch_response(write, response.flat)
+        assert response.operations.results[0].collection.hash_set.added == added
 
 
 @each_encoding
@@ -226,6 +291,13 @@ async def test_what_no_batch_can_express_is_refused(start_node: StartNode) -> No
         ("request", step(flat.KEY_RPC, first=get.first, value=b"\xff")),
         ("key", step(flat.KEY_RPC, "another", first=get.first, value=get.value)),
         ("value", rpc(collections.ListPushRequest(key="k", elements=[bytes(CHECKED_BYTES)]))),
+        ("names", step(flat.HASH_GET, value=b"\xff")),
+        ("fields", step(flat.HASH_SET, value=flat.write_fields([(b"\xff", b"")]))),
+        ("value", step(flat.HASH_SET, value=collections.HashSetRequest(key="other").SerializeToString())),
+        ("value", hash_set(("a", bytes(CHECKED_BYTES)))),
+        ("first", hash_set(first=-1)),
+        ("if_absent", hash_set(second=2)),
+        ("renews", hash_set(third=-1)),
     ]
     responses = await exchange(await start_node(), *(pb.ExchangeRequest(flat=each) for _, each in invalid))
     errors = [from_status(response.refused) for response in responses]

@@ -106,6 +106,8 @@ CALLS = [
     flat_probe(flat.TOUCH, WRITE),
     flat_probe(flat.INCREMENT, BOTH),
     flat_probe(flat.RATE_LIMIT, BOTH, first=9, second=9, third=1, ttl_ms=86_400_000),
+    flat_probe(flat.HASH_GET, READ, value=b"yes"),
+    flat_probe(flat.HASH_SET, BOTH, value=flat.write_fields([(b"yes", b"")]), second=1),
     Probe("CacheService/ReleaseLease", LEASE, BOTH),
     Probe("CacheService/RenewLeases", {"leases": [LEASE]}, BOTH),
     Probe("CacheService/Watch", {}, READ),
@@ -203,7 +205,7 @@ class Callers:
         if (
             method.name == "Exchange"
             and response.HasField("flat")
-            and (sent := probe.fields["flat"])["value"]
+            and (sent := probe.fields["flat"])["kind"] in (flat.KEY_RPC, flat.COLLECTION_RPC)
         ):
             rpcs = flat.KEY_RPCS if sent["kind"] == flat.KEY_RPC else flat.COLLECTION_RPCS
             response = rpcs[sent["first"]].parse_response(response.flat.value)

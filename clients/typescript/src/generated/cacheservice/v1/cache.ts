@@ -89,6 +89,8 @@ export enum FlatKind {
   RATE_LIMIT = 9,
   KEY_RPC = 10,
   COLLECTION_RPC = 11,
+  HASH_GET = 12,
+  HASH_SET = 13,
   UNRECOGNIZED = -1,
 }
 
