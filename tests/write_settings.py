@@ -22,7 +22,7 @@ GROUPS = {
         retry_seconds max_loads_per_second settle_seconds""",
     "Persistence": """journal snapshot_seconds snapshots_kept snapshot_share restore_timeout_seconds
         restore_wait_seconds restore_after_crash skip_unusable_files""",
-    "Limits": """max_value_bytes max_collection_bytes max_message_bytes max_buffer_memory
+    "Limits": """max_value_bytes max_message_bytes max_buffer_memory
         max_connection_memory max_connections max_in_flight default_timeout_seconds""",
     "Starting and stopping": """join_timeout_seconds warmup_timeout_seconds drain_seconds handoff_rate ordinal
         initial_pods""",

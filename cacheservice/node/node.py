@@ -108,7 +108,9 @@ class Node:
         agreement.on_heartbeat = self._update_drained
 
         pacer = Pacer(clock, config.handoff_bytes_per_second)
-        self.replicator = replicator = Replicator(shard, clock, transport, ownership, agreement, timeout_ms, pacer)
+        self.replicator = replicator = Replicator(
+            shard, clock, transport, ownership, agreement, timeout_ms, pacer
+        )
         self.hinted_handoff = HintedHandoff(node_id, shard, transport, ownership, replicator)
         self.invalidations = Invalidations(
             node_id,

@@ -204,7 +204,9 @@ async def restore(
     node.begin_restoring()
     try:
         first = await _store(node, clock, taken, following, timeout_ms, left_out, namespaces, assembly)
-        has_replayed = journal is not None and await _replay(node, clock, journal, left_out, namespaces, assembly)
+        has_replayed = journal is not None and await _replay(
+            node, clock, journal, left_out, namespaces, assembly
+        )
         left_out.add(NO_ROOM, _evictions(node) - evictions)
         left_out.add(INCOMPLETE_COLLECTION, len(assembly.broken))
         assembly.forget_entries()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.keys import unescape
-from cacheservice.node.collections.hashes import NEVER, ExpiringValue, PackedHash, HashView
+from cacheservice.node.collections.hashes import NEVER, ExpiringValue, HashView
 from cacheservice.node.counters import format_integer
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import EXPIRY_UNITS, expiry_conditions, may_expire, time_to_live

@@ -135,7 +135,11 @@ def memory(db: Database, args: list[bytes]) -> Reply:
     if args[3:] and (len(args) != 5 or args[3].lower() != b"samples" or integer(args[4]) < 0):
         raise Error(SYNTAX)
     item = db.keyspace.item(db.key(args[2]))
-    return max(ENTRY_OVERHEAD.values()) + len(args[2]) + len(item.data) + contents_bytes(item.data) if item.kind else None
+    return (
+        max(ENTRY_OVERHEAD.values()) + len(args[2]) + len(item.data) + contents_bytes(item.data)
+        if item.kind
+        else None
+    )
 
 
 @command("expire", -3, writes=FIRST, differences=_CAPPED)

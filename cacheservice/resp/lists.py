@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cacheservice.node.collections.lists import PackedList, ListView
+from cacheservice.node.collections.lists import ListView
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import NO_SUCH_KEY, ONE_TAG
 from cacheservice.resp.members import (

@@ -7,7 +7,7 @@ from math import isinf, isnan
 from typing import Final
 
 from cacheservice.keys import unescape
-from cacheservice.node.collections.sorted_sets import PackedSortedSet, SortedSetView, Scored, ScoreRange
+from cacheservice.node.collections.sorted_sets import PackedSortedSet, Scored, ScoreRange, SortedSetView
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import ONE_TAG
 from cacheservice.resp.members import (
@@ -206,9 +206,7 @@ def zmpop(db: Database, args: list[bytes]) -> Reply:
     return NULL_ARRAY
 
 
-def _select(
-    db: Database, name: bytes, by: bytes, low: bytes, high: bytes
-) -> tuple[SortedSetView, int, int]:
+def _select(db: Database, name: bytes, by: bytes, low: bytes, high: bytes) -> tuple[SortedSetView, int, int]:
     """Opens a sorted set, and returns the ranks [start, stop) between two scores, members or ranks."""
     if by == _BY_SCORE:
         scores = ScoreRange(_score_bound(low), _score_bound(high), low[:1] == b"(", high[:1] == b"(")

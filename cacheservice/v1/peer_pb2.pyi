@@ -140,6 +140,7 @@ class PeerServiceExchangeRequest(_message.Message):
     OFFER_FIELD_NUMBER: _builtins.int
     REGIONS_FIELD_NUMBER: _builtins.int
     EXPORT_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -222,6 +223,10 @@ class PeerServiceExchangeRequest(_message.Message):
         """Reads a page of an export from the primary of its first unread range. Idempotent."""
 
     @_builtins.property
+    def stage(self) -> Global___StageRequest:
+        """A part of a large collection."""
+
+    @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
@@ -256,17 +261,18 @@ class PeerServiceExchangeRequest(_message.Message):
         offer: Global___OfferRequest | None = ...,
         regions: Global___MemberRegionRequest | None = ...,
         export: Global___ExportNodeRequest | None = ...,
+        stage: Global___StageRequest | None = ...,
         term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
         flat: Global___FlatPeerRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "stage", b"stage", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -406,6 +412,7 @@ class PeerServiceExchangeResponse(_message.Message):
     AGREE_FIELD_NUMBER: _builtins.int
     REGIONS_FIELD_NUMBER: _builtins.int
     EXPORT_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
     FLAT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
@@ -468,6 +475,10 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `export`."""
 
     @_builtins.property
+    def stage(self) -> Global___StageResponse:
+        """The response to `stage`."""
+
+    @_builtins.property
     def flat(self) -> _cache_pb2.FlatResponse:
         """The response to `flat`; its batch_id is the request_id. No other field is set."""
 
@@ -491,17 +502,18 @@ class PeerServiceExchangeResponse(_message.Message):
         agree: _configuration_pb2.NodeStatus | None = ...,
         regions: Global___RegionResponse | None = ...,
         export: _cache_pb2.ExportResponse | None = ...,
+        stage: Global___StageResponse | None = ...,
         flat: _cache_pb2.FlatResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "stage", b"stage", "topics", b"topics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "flat", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "flat", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
@@ -916,6 +928,70 @@ class OwnedRequest(_message.Message):
 Global___OwnedRequest: _TypeAlias = OwnedRequest  # noqa: Y015
 
 @_typing.final
+class StageRequest(_message.Message):
+    """A part of a large collection. The receiver sets it aside until a replicated entry names its revision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    IF_ROOM_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key."""
+    part: _builtins.bytes
+    """Encoded deltas; see cacheservice/node/collections/large.py. Empty to ask only for the revisions."""
+    size: _builtins.int
+    """Bytes of memory that the whole collection takes."""
+    if_room: _builtins.bool
+    """True: the receiver must not evict entries for it."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        part: _builtins.bytes = ...,
+        size: _builtins.int = ...,
+        if_room: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_room", b"if_room", "key", b"key", "part", b"part", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StageRequest: _TypeAlias = StageRequest  # noqa: Y015
+
+@_typing.final
+class StageResponse(_message.Message):
+    """What the receiver has of a large collection."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STAGED_REVISION_FIELD_NUMBER: _builtins.int
+    STORED_REVISION_FIELD_NUMBER: _builtins.int
+    IS_FULL_FIELD_NUMBER: _builtins.int
+    staged_revision: _builtins.int
+    """The revision of the parts from this sender; 0 if there are none."""
+    stored_revision: _builtins.int
+    """The revision of the key's entry; 0 unless it is a large collection."""
+    is_full: _builtins.bool
+    """True: the receiver has no room, and has dropped the parts."""
+    def __init__(
+        self,
+        *,
+        staged_revision: _builtins.int = ...,
+        stored_revision: _builtins.int = ...,
+        is_full: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_full", b"is_full", "staged_revision", b"staged_revision", "stored_revision", b"stored_revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StageResponse: _TypeAlias = StageResponse  # noqa: Y015
+
+@_typing.final
 class ReplicaEntry(_message.Message):
     """A replicated entry or tombstone."""
 
@@ -1021,7 +1097,9 @@ class CollectionCopy(_message.Message):
     version: _builtins.int
     """The version that the primary assigned."""
     value: _builtins.bytes
-    """Its packed value; see cacheservice/node/collections. Empty when there is a patch."""
+    """Its packed value, or the summary and deltas of a large one; see cacheservice/node/collections. Empty when there is
+    a patch. A receiver that lacks the base of the deltas returns the version 2.
+    """
     @_builtins.property
     def patch(self) -> Global___ValuePatch:
         """Present: the write as a delta. A receiver without the base version returns its own version, and is then sent

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import inf
+from operator import itemgetter
 from random import Random
 
 from cacheservice.clock import Clock
@@ -163,6 +164,7 @@ class Disks:
         journals, reading = self.journals.get(node.node_id, []), self._clocks[node.node_id].at(taken)
         if node.shard.disk.journal is not None:
             journals.append(SavedJournal(taken, reading))
+            node.shard.disk.journal.forget_parts()
         begun, gap = len(journals), self._gaps.get(node.node_id)
         blocks = []
         dictionaries: dict[str, Dictionary] = {}
@@ -172,7 +174,7 @@ class Disks:
         if node.node_id in self.full:
             return
         self.snapshots[node.node_id] = SavedSnapshot(
-            taken, sorted(blocks), [*dictionaries.values()], version, reading
+            taken, sorted(blocks, key=itemgetter(0)), [*dictionaries.values()], version, reading
         )
         del journals[: max(0, begun - 1)]
         if self._gaps.get(node.node_id) is gap:

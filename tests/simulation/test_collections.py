@@ -84,32 +84,10 @@ def test_they_count_in_bytes_and_are_evicted() -> None:
     simulate(story, max_bytes=max_bytes)
 
 
-def test_their_elements_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.node.collections.encoding.MAX_COLLECTION_ELEMENTS", len(MEMBERS))
-
-    async def story(world: World) -> None:
-        await add(world, MEMBERS)
-        for request in (
-            pb.SortedSetIncrementRequest(key="sorted_set", member="more"),
-            pb.HashIncrementRequest(key="hash", name="more"),
-            pb.ListPushRequest(key="list", elements=[b"more"]),
-            pb.SetAddRequest(key="set", members=["more"]),
-        ):
-            [answer] = await world.nodes["n1"].node.forwarder.execute(
-                [codec.decode(request)], timeout_ms=TIMEOUT_MS
-            )
-            assert isinstance(answer, CollectionTooLarge)
-            assert "101 elements, but may have at most 100" in answer.message
-        await expect(world, MEMBERS)
-        await call(world, pb.ListPushRequest(key="list", elements=[b"more"], keep_newest=len(MEMBERS)))
-
-    simulate(story)
-
-
-def test_the_bound_holds_for_one_that_is_set_as_a_whole() -> None:
-    edit = PackedList().push_back([b""] * 100_001)
+def test_one_that_is_set_as_a_whole_has_a_bound() -> None:
+    edit = PackedList().push_back([b""] * 250_001)
     assert edit is not None
-    with pytest.raises(CollectionTooLarge, match="at most 100,000"):
+    with pytest.raises(CollectionTooLarge, match="at most 250,000"):
         check(edit.value())
 
 

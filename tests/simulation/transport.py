@@ -9,7 +9,7 @@ from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Change, contents_in, Operation, Result
+from cacheservice.node.operations import Change, Operation, Result, contents_in
 from cacheservice.node.region_messages import Request, Response
 from cacheservice.node.shard.columns import Reads, Row, Writes
 from cacheservice.node.shard.tombstones import Applied, RangeTombstone
@@ -129,7 +129,9 @@ class DirectTransport:
     ) -> list[int] | None:
         self._record("stage", node_id, [part])
         return await self._ask(
-            node_id, timeout_ms, lambda node: node.replica.stage(key, part, self.node_id, size=size, if_room=if_room)
+            node_id,
+            timeout_ms,
+            lambda node: node.replica.stage(key, part, self.node_id, size=size, if_room=if_room),
         )
 
     async def next_version(
@@ -169,7 +171,9 @@ class DirectTransport:
         self, node_id: str, changes: Sequence[Change], *, kind: OfferKind, timeout_ms: int
     ) -> None:
         await self._call(
-            node_id, timeout_ms, lambda node: node.accept_offers(as_sent(changes), kind=kind, timeout_ms=timeout_ms)
+            node_id,
+            timeout_ms,
+            lambda node: node.accept_offers(as_sent(changes), kind=kind, timeout_ms=timeout_ms),
         )
 
     async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:

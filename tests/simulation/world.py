@@ -51,7 +51,7 @@ from cacheservice.store import Store
 from cacheservice.store.record import fields_of
 from tests.simulation.disks import Disks
 from tests.simulation.network import Lane, Network
-from tests.simulation.transport import DirectTransport
+from tests.simulation.transport import DirectTransport, as_sent
 from tests.simulation.virtual_time import PROCESS, LoopClock, Process
 
 JOIN_SECONDS = 5.0
@@ -200,7 +200,9 @@ class SimNode(DirectTransport):
 
         async def work(node: Node) -> list[int]:
             await lane.take_turn(number, timeout_ms)
-            return await resolve(node.replica.apply_replicated(changes, self.node_id, term, timeout_ms))
+            return await resolve(
+                node.replica.apply_replicated(as_sent(changes), self.node_id, term, timeout_ms)
+            )
 
         async def send() -> list[int]:
             try:
@@ -252,7 +254,7 @@ class SimNode(DirectTransport):
         self.process.resume()
         if self._alarm is not None:
             self._alarm.cancel()
-        for task in [*self.tasks, *self.node.coordinator.tasks]:
+        for task in [*self.tasks, *self.node.coordinator.tasks, *self.node.replicator.copies.tasks]:
             task.cancel()
 
     async def _call(

@@ -17,7 +17,6 @@ from typing import Final
 from cacheservice.errors import CollectionTooLarge, WrongKind
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint16_at, uint32_at
-from cacheservice.node.collections.strings import NO_STRINGS
 
 SORTED_SET: Final = 0xF5
 HASH: Final = 0xF6
@@ -34,8 +33,8 @@ HEADER: Final = Struct("=BBHI")
 _HEADER_BYTES: Final = HEADER.size
 _FLAGS_AT: Final = 2
 _COUNT_AT: Final = 4
-_NO_COLUMNS: Final = 2 * NO_STRINGS
-"""The columns of an empty collection of any kind; at most two of them take up space."""
+_NO_COLUMNS: Final = bytes(16)
+"""The columns of an empty collection of any kind: at most two empty sequences of packed strings."""
 
 _NAMES: Final[dict[int, str]] = {SORTED_SET: "sorted_set", HASH: "hash", LIST: "list", SET: "set"}
 

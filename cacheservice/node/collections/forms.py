@@ -37,7 +37,9 @@ def fitted(edit: Edit) -> Edit:
     large = edit.large
     if large is None:
         return edit if edit.size <= MAX_PACKED_BYTES else edit_to(to_large(edit.value()))
-    return edit if 4 * large.rows.size > MAX_PACKED_BYTES else Edit(b"", [to_packed(large, 0, large.rows.count)])
+    return (
+        edit if 4 * large.rows.size > MAX_PACKED_BYTES else Edit(b"", [to_packed(large, 0, large.rows.count)])
+    )
 
 
 def to_large(packed: bytes) -> Large:

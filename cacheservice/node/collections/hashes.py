@@ -21,7 +21,16 @@ from cacheservice.node.collections.edit import Cut, Edit, Part, edit_to, growth,
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HASH, HEADER, check_kind, parse_header
 from cacheservice.node.collections.large import Large, check_edited, read_rows, too_much_to_read
 from cacheservice.node.collections.strings import PackedStrings
-from cacheservice.node.collections.tree import Splice, decode_rows, encode_row, find, offset_of, rank_at, rows_between, updates
+from cacheservice.node.collections.tree import (
+    Splice,
+    decode_rows,
+    encode_row,
+    find,
+    offset_of,
+    rank_at,
+    rows_between,
+    updates,
+)
 from cacheservice.node.counters import added, format_integer
 
 NEVER: Final = 2**64 - 1
@@ -37,8 +46,8 @@ ExpiringValue: TypeAlias = tuple[bytes, int]
 class HashView:
     """A view of a hash. Fields are UTF-8 text of 1 to MAX_MEMBER_BYTES, values any bytes.
 
-    It is immutable: a write returns an Edit, or None if nothing changes. In the methods' costs, n is the number
-    of fields. A large hash raises CollectionTooLarge if an operation concerns too many of them.
+    It is immutable: a write returns an Edit, or None if nothing changes. In the methods' costs, n is the
+    number of fields. A large hash raises CollectionTooLarge if an operation concerns too many of them.
 
     Fields that have expired at `now` are absent, but keep their rows until a write removes them. Times are in
     ms since 1970, as from Clock.wall_ms, because a hash moves between nodes.
@@ -80,7 +89,9 @@ class HashView:
         """Returns the fields in these rows, by default all, ascending by their bytes. O(rows)."""
         raise NotImplementedError
 
-    def page(self, after: bytes, limit: int, max_bytes: int) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:
+    def page(
+        self, after: bytes, limit: int, max_bytes: int
+    ) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:
         """Returns the fields of up to `limit` rows, or about `max_bytes`, that follow the field `after`.
 
         Also returns the `after` of the next page, or b"" at the end. Paging returns every field that stays in
@@ -117,7 +128,7 @@ class HashView:
 
 
 class PackedHash(HashView):
-    """A small hash. Applying an edit copies it once. If some fields expire, most methods look at all times."""
+    """A small hash. Applying an edit copies it once. Expiring fields make most methods O(n)."""
 
     __slots__ = ("_expires", "_fields", "_packed", "_values")
 
@@ -161,7 +172,12 @@ class PackedHash(HashView):
         rows = zip(fields, zip(values, self._expires[start:stop], strict=True), strict=True)
         return [row for row in rows if row[1][1] > self._now]
 
-    def page(self, after: bytes, limit: int, max_bytes: int) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:  # noqa: ARG002
+    def page(
+        self,
+        after: bytes,
+        limit: int,
+        max_bytes: int,  # noqa: ARG002
+    ) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:
         [row] = self._fields.search([after])
         start = ~row if row < 0 else row + 1
         stop = min(self.rows, start + limit)
@@ -279,10 +295,14 @@ class LargeHash(HashView):
         return found
 
     def items(self, start: int = 0, stop: int | None = None) -> list[tuple[bytes, ExpiringValue]]:
-        fields, values = read_rows(self._large.rows, start, self.rows if stop is None else stop, self._max_bytes)
+        fields, values = read_rows(
+            self._large.rows, start, self.rows if stop is None else stop, self._max_bytes
+        )
         return self._alive(fields, values)
 
-    def page(self, after: bytes, limit: int, max_bytes: int) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:
+    def page(
+        self, after: bytes, limit: int, max_bytes: int
+    ) -> tuple[list[tuple[bytes, ExpiringValue]], bytes]:
         tree = self._large.rows
         start = find(tree, after + b"\0")[0]
         stop = min(start + limit, rank_at(tree, offset_of(tree, start) + max_bytes))
@@ -307,7 +327,7 @@ class LargeHash(HashView):
         return self._edit(dict.fromkeys(fields), False)
 
     def _edit(self, written: dict[bytes, bytes | None], if_absent: bool) -> tuple[Edit | None, int]:
-        """Gives fields new encoded values, or removes them. Returns the edit, and how many of them existed."""
+        """Gives fields new encoded values, or removes them. Returns the edit, and how many existed."""
         check_edited(len(written))
         large = self._large
         expired = decode_rows(rows_between(large.order, 0, min(self._expired, 2 * len(written))))[0]
@@ -323,7 +343,9 @@ class LargeHash(HashView):
             if new == old or (exists and if_absent):
                 continue
             is_changed = is_changed or field in written
-            rows.append((row, row if old is None else row + 1, b"" if new is None else encode_row(field, new)))
+            rows.append(
+                (row, row if old is None else row + 1, b"" if new is None else encode_row(field, new))
+            )
             if old is not None and old[0]:
                 order[old[1 : 1 + TIME_BYTES] + field] = None
             if new is not None and new[0]:

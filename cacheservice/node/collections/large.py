@@ -93,7 +93,7 @@ class Large:
         self.base = revision
         """The stored revision from which this one derives."""
         self.replaces = 0
-        """The revision that the key had when this one was built, if that may be discarded before it is stored."""
+        """The key's revision when this one was built, in case that is discarded before this is stored."""
         self.last: Delta | None = None
         """The last of the deltas since the stored revision."""
         self.pending_bytes = 0

@@ -1,7 +1,7 @@
 """Sets: members without an order of their own, such as the followers of a user.
 
-A small set has one column, `members`: packed strings, ascending by their bytes. A large one has its members as
-the keys of the tree ROWS.
+A small set has one column, `members`: packed strings, ascending by their bytes. A large one has its members
+as the keys of the tree ROWS.
 """
 
 from __future__ import annotations

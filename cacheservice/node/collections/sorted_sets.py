@@ -8,8 +8,8 @@ A small sorted set has these columns:
 
 A row is an index into these columns, and so a rank: row 0 has the lowest score.
 
-A large one has two trees. ROWS maps each member to its score, and the keys of ORDER are each score followed by
-its member. Scores are encoded so that their bytes sort like the numbers.
+A large one has two trees. ROWS maps each member to its score, and the keys of ORDER are each score followed
+by its member. Scores are encoded so that their bytes sort like the numbers.
 """
 
 from __future__ import annotations
@@ -24,8 +24,24 @@ from zlib import crc32
 
 from cacheservice.errors import CounterOverflow, FailedPrecondition
 from cacheservice.limits import MAX_EDITED_ELEMENTS
-from cacheservice.node.collections.edit import Cut, Edit, Part, alters, edit_to, growth, merged, spliced, trim_to
-from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SORTED_SET, check_kind, parse_header
+from cacheservice.node.collections.edit import (
+    Cut,
+    Edit,
+    Part,
+    alters,
+    edit_to,
+    growth,
+    merged,
+    spliced,
+    trim_to,
+)
+from cacheservice.node.collections.encoding import (
+    ENCODING_VERSION,
+    HEADER,
+    SORTED_SET,
+    check_kind,
+    parse_header,
+)
 from cacheservice.node.collections.large import Large, check_edited, read_rows
 from cacheservice.node.collections.numbers import float64_at
 from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD, PackedStrings
@@ -69,8 +85,8 @@ class ScoreRange(NamedTuple):
 class SortedSetView:
     """A view of a sorted set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES; no score is NaN.
 
-    It is immutable: a write returns an Edit, or None if nothing changes. In the methods' costs, n is the number
-    of members. A large set raises CollectionTooLarge if an operation concerns too many of them.
+    It is immutable: a write returns an Edit, or None if nothing changes. In the methods' costs, n is the
+    number of members. A large set raises CollectionTooLarge if an operation concerns too many of them.
     """
 
     __slots__ = ("size",)
@@ -191,7 +207,8 @@ class SortedSetView:
 class PackedSortedSet(SortedSetView):
     """A small sorted set. Applying an edit copies it once.
 
-    A member lookup is O(n) with a small constant, as it scans one-byte fingerprints: 1 us among 1,000 members.
+    A member lookup is O(n) with a small constant, as it scans one-byte fingerprints: 1 us among 1,000
+    members.
     """
 
     __slots__ = ("_fingerprints", "_members", "_packed", "_scores")
@@ -375,7 +392,11 @@ class LargeSortedSet(SortedSetView):
             large = large.edited(rows, updates(large.order, order))
         excess = large.rows.count - abs(keep)
         if keep and excess > 0:
-            large = _without_ranks(large, 0, excess) if keep > 0 else _without_ranks(large, -keep, large.rows.count)
+            large = (
+                _without_ranks(large, 0, excess)
+                if keep > 0
+                else _without_ranks(large, -keep, large.rows.count)
+            )
         return None if large is self._large else edit_to(large), len(rows) - moved, moved
 
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:

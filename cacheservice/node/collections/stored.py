@@ -95,7 +95,14 @@ class StoredCollection:
     )
 
     def __init__(
-        self, packed: bytes, value_start: int, version: int, now: int, random: Random, ttl_ms: int = 0, max_bytes: int = UNLIMITED
+        self,
+        packed: bytes,
+        value_start: int,
+        version: int,
+        now: int,
+        random: Random,
+        ttl_ms: int = 0,
+        max_bytes: int = UNLIMITED,
     ) -> None:
         """The entry's value begins at `value_start`. `now` is in ms since 1970."""
         self.packed = packed
@@ -118,7 +125,11 @@ class StoredCollection:
     def as_sorted_set(self) -> SortedSetView:
         """Like the next three methods, it raises WrongKind for another kind of collection."""
         large = self.large
-        return PackedSortedSet(self.packed, self.start) if large is None else LargeSortedSet(large, self.max_bytes)
+        return (
+            PackedSortedSet(self.packed, self.start)
+            if large is None
+            else LargeSortedSet(large, self.max_bytes)
+        )
 
     def as_hash(self) -> HashView:
         return open_hash(self.packed, self.start, self.now, self.max_bytes)

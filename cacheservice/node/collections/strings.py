@@ -31,8 +31,6 @@ _ONES: Final = int.from_bytes((1).to_bytes(_OFFSET_BYTES, byteorder) * _LANES, b
 
 BULK_LOOKUP_THRESHOLD: Final = 64
 """For this many lookups or more, it is faster to unpack all strings first."""
-NO_STRINGS: Final = bytes(_WIDTH_BYTES + _OFFSET_BYTES)
-"""An empty sequence."""
 
 
 class PackedStrings:

@@ -22,7 +22,7 @@ LEAF_BYTES = 1_536
 """Maximum size of a leaf with more than one row."""
 FANOUT = 32
 NODE_BYTES: Final = 200
-"""Approximate memory of a node without its rows: the object, its `bytes`, its first key, its parent's slot."""
+"""Approximate memory of a node without its rows: the object, its `bytes`, first key and parent's slot."""
 
 _LONG: Final = 255
 _LONG_SIZES: Final = Struct(">BHI")
@@ -203,7 +203,9 @@ def updates(root: Node, values: dict[bytes, bytes | None]) -> list[Splice]:
         value = values[key]
         rank, old = find(root, key)
         if value != old:
-            splices.append((rank, rank if old is None else rank + 1, b"" if value is None else encode_row(key, value)))
+            splices.append(
+                (rank, rank if old is None else rank + 1, b"" if value is None else encode_row(key, value))
+            )
     return splices
 
 

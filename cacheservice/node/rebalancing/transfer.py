@@ -17,7 +17,7 @@ from cacheservice.node.collections.parts import parts_of
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import NO_BASE, Change, contents_in
 from cacheservice.node.rebalancing.pacer import Pacer
-from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES, batches
+from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.replication.large_copies import LargeCopies
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
@@ -28,6 +28,8 @@ BATCHES_IN_FLIGHT = 2
 """Number of batches in flight to one node: while it stores one, the next is prepared."""
 COMPARISON_BYTES = 50
 TIMEOUT_MS = 2_000
+MAX_INLINE_BYTES = 128 * 1024
+"""Memory of the largest collection that travels in a batch. Larger ones go ahead in parts."""
 
 
 class Transfer:
@@ -60,9 +62,9 @@ class Transfer:
         """
         if not contents_in(changes):
             return await self._send_unchanged(node_id, changes, term, if_room=if_room)
-        inline = (_with_contents(each) for each in changes if contents_in((each,)) <= MAX_BATCH_BYTES)
+        inline = (_with_contents(each) for each in changes if contents_in((each,)) <= MAX_INLINE_BYTES)
         refused = await self._send_unchanged(node_id, inline, term, if_room=if_room)
-        for change in [each for each in changes if contents_in((each,)) > MAX_BATCH_BYTES]:
+        for change in [each for each in changes if contents_in((each,)) > MAX_INLINE_BYTES]:
             if await self._copies.stage(node_id, change.key, if_room=if_room):
                 refused += await self._send_unchanged(node_id, [change], term, if_room=if_room)
             else:

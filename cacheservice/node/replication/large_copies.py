@@ -1,8 +1,8 @@
 """Gives another node the base that it lacks for a large collection: the missed deltas, or a copy in parts.
 
 The parts are staged there, and an ordinary change then makes them an entry. While they are on their way, the
-replica is told that the key is absent, so writes need not wait. Only a replica that is in sync for a journaled
-or strict key must have every write. See docs/design/collections.md.
+replica is told that the key is absent, so writes need not wait. Only a replica that is in sync for a
+journaled or strict key must have every write. See docs/design/collections.md.
 """
 
 from __future__ import annotations
@@ -57,14 +57,19 @@ class _Copy:
         self.waiters: list[Callable[[], None]] = []
         self.outcome: asyncio.Future[bool | PeerUnreachable] = asyncio.get_running_loop().create_future()
         """Whether the node had room, after the first attempt."""
-        self.task: asyncio.Task[None] | None = None
 
 
 class LargeCopies:
     """Runs at most one copy for each node and key, for replication, handoff and reconciliation alike."""
 
     def __init__(
-        self, shard: Shard, transport: Transport, ownership: Ownership, pacer: Pacer, hints: Hints, replicate: Callable[[Sequence[Change], int], Awaitable[Acks]]
+        self,
+        shard: Shard,
+        transport: Transport,
+        ownership: Ownership,
+        pacer: Pacer,
+        hints: Hints,
+        replicate: Callable[[Sequence[Change], int], Awaitable[Acks]],
     ) -> None:
         self.lacking: dict[tuple[str, str], _Copy | int] = {}
         """By node and key: the running copy, or the revision that the next change has to begin from."""
@@ -76,8 +81,13 @@ class LargeCopies:
         self._ownership = ownership
         self._pacer = pacer
         self._hints = hints
-        self._copies: dict[_Copy, None] = {}
+        self._copies: dict[_Copy, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(COPIES_AT_ONCE)
+
+    @property
+    def tasks(self) -> list[asyncio.Task[None]]:
+        """The running copies, which must be cancelled when the node stops."""
+        return list(self._copies.values())
 
     @property
     def is_awaited(self) -> bool:
@@ -154,8 +164,7 @@ class LargeCopies:
         copy = self.lacking.get((node_id, key))
         if not isinstance(copy, _Copy):
             copy = self.lacking[node_id, key] = _Copy(node_id, key, if_room=if_room)
-            self._copies[copy] = None
-            copy.task = asyncio.create_task(self._run(copy))
+            self._copies[copy] = asyncio.create_task(self._run(copy))
         return copy
 
     def _wake(self, copy: _Copy) -> None:
@@ -222,7 +231,9 @@ class LargeCopies:
             while not progress.is_complete:
                 if (current := large.stored(shard, copy.key)) is None:
                     return 0
-                since = self._since([progress.revision], current.revision, max_bytes) if progress.staged else []
+                since = (
+                    self._since([progress.revision], current.revision, max_bytes) if progress.staged else []
+                )
                 if since is None:
                     progress, since = Progress(), []
                 part = encode_deltas(progress.next_part(current, since, min(PART_BYTES, max_bytes // 2)))

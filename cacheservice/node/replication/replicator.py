@@ -59,7 +59,7 @@ class _Write:
         self.must_restart = False
         """Whether a replica needs the present state of a key that may only travel with its group."""
         self.baseless: dict[tuple[str, str], None] = {}
-        """The replicas and keys that lack the base of a large collection. The write restarts once they have it."""
+        """The replicas and keys that lack the base of a large collection, until which the write waits."""
         self.takeover: Takeover | None = None
         self.is_taken_over = False
         self.delivery: Delivery | None = None
@@ -348,7 +348,9 @@ class Replicator:
         request = write.requests[node_id] = reply_to(sent)
         request.when_done(partial(self._on_response, write, delivery, node_id, term, rows, changes))
 
-    def _adapted(self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]) -> list[Change]:
+    def _adapted(
+        self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]
+    ) -> list[Change]:
         """Applies `LargeCopies.adapt`. A replica that confirms an absence in its place is no copy."""
         adapted: list[Change] = self.copies.adapt(node_id, changes)
         for position, row in enumerate(rows):

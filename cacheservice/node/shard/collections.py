@@ -158,7 +158,12 @@ def _remove(shard: Shard, key: str) -> Change:
 
 
 def _put(
-    shard: Shard, operation: WriteCollection, stored: StoredCollection, parts: list[Part], contents: Large | None, now: int
+    shard: Shard,
+    operation: WriteCollection,
+    stored: StoredCollection,
+    parts: list[Part],
+    contents: Large | None,
+    now: int,
 ) -> tuple[Change, int]:
     """Stores the new value. Returns the change for the replicas, and the number of rows."""
     key, token = operation.key, operation.lease_token
@@ -221,7 +226,13 @@ def _open(shard: Shard, packed: bytes | None, now: int) -> StoredCollection:
     if not is_collection(packed):
         raise wrong_kind("value", "collection")
     return StoredCollection(
-        packed, value_start(packed), version_of(packed), wall_ms, shard.random, ttl_of(packed, now), shard.max_response_bytes
+        packed,
+        value_start(packed),
+        version_of(packed),
+        wall_ms,
+        shard.random,
+        ttl_of(packed, now),
+        shard.max_response_bytes,
     )
 
 

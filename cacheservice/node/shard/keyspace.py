@@ -186,7 +186,9 @@ class Keyspace:
         item = self.item(key)
         if item.kind == "value":
             raise wrong_kind("value", "collection")
-        return StoredCollection(item.data, item.start, 1, self.wall_ms, self.random, self.ttl_ms(key), self.max_bytes)
+        return StoredCollection(
+            item.data, item.start, 1, self.wall_ms, self.random, self.ttl_ms(key), self.max_bytes
+        )
 
     def edit(self, key: str, edit: Edit) -> None:
         """Applies an edit of the key's present `collection`. Raises NamespaceFull or InvalidArgument."""

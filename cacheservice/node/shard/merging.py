@@ -201,7 +201,9 @@ def _supersedes(shard: Shard, version: int, packed: Packed | None, current: byte
     stored = version_of(current)
     if version != stored:
         return version > stored
-    return packed is None or large.comparable_value(packed) > large.comparable_value(shard.compression.decompress(current))
+    return packed is None or large.comparable_value(packed) > large.comparable_value(
+        shard.compression.decompress(current)
+    )
 
 
 def changes_in(shard: Shard, found: Sequence[tuple[str, bytes]]) -> list[Change]:

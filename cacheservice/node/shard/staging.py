@@ -36,7 +36,7 @@ class Staging:
         return [staged.large for staged in self._by_key.get(key, {}).values()]
 
     def put(self, key: str, sender: str, large: Large) -> bool:
-        """Replaces what the sender has staged, and evicts for it. Without room, drops it and returns False."""
+        """Replaces the sender's collection, and evicts for it. Without room, drops it and returns False."""
         old = self.get(key, sender)
         if not self._set_aside(key, large.memory - (0 if old is None else old.memory)):
             self.drop(key, sender)

@@ -117,7 +117,11 @@ class Sweeps:
         now = dead_before(self._clock.now_ms() + 1)
         size: Callable[[bytes], int] = size_of if self._compression.is_on else len
         for _, found in self._store.walk():
-            yield [(size(held) - value_start(held) + contents_bytes(held), key) for key, held in found if held >= now]
+            yield [
+                (size(held) - value_start(held) + contents_bytes(held), key)
+                for key, held in found
+                if held >= now
+            ]
 
 
 def _name_among(known: Collection[str], namespace: str) -> str:

@@ -13,7 +13,15 @@ from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
 from cacheservice.node.collections.edit import Edit, composed
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import pack_collection, start_of
-from cacheservice.node.operations import NO_BASE, UNRESOLVED, Change, Run, Success, Transaction, TransactionResult
+from cacheservice.node.operations import (
+    NO_BASE,
+    UNRESOLVED,
+    Change,
+    Run,
+    Success,
+    Transaction,
+    TransactionResult,
+)
 from cacheservice.node.shard import collections, large, merging, room
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
@@ -111,7 +119,9 @@ def _commit(
     }
     if staged and shard.unconfirmed.by_key:
         sizes = {key: shard.stored_bytes(key) for key in operation.writes if key not in staged}
-        sizes.update({key: max(len(entries[key]), item.size) if key in entries else 0 for key, item in staged.items()})
+        sizes.update(
+            {key: max(len(entries[key]), item.size) if key in entries else 0 for key, item in staged.items()}
+        )
         if shard.unconfirmed.overflows(sizes, shard.max_response_bytes):
             raise Postponed(_GROUP_IS_FULL)
     room.check_room(shard, entries)

@@ -263,7 +263,9 @@ def _touch(shard: Shard, operation: Touch, now: int) -> tuple[TouchResult, Chang
     if packed and entry.collection:
         value = Edit(b"", [entry.value], large_in(packed))
         entry.value, entry.load_ms = b"", 0
-        return TouchResult(True, entry.version), collections.put_whole(shard, operation.key, entry, value, now)
+        return TouchResult(True, entry.version), collections.put_whole(
+            shard, operation.key, entry, value, now
+        )
     return TouchResult(True, entry.version), _write(shard, operation.key, entry)
 
 

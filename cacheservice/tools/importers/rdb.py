@@ -14,10 +14,10 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from crcmod import mkCrcFun
 
-from cacheservice.tools.importers.packing import MAX_COLLECTION_BYTES
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.tools.importers.lzf import decompress
 from cacheservice.tools.importers.packing import (
+    MAX_COLLECTION_BYTES,
     TOO_MANY,
     TOO_MANY_BYTES,
     Field,

@@ -13,9 +13,9 @@ from typing import Any, Final
 import redis
 
 from cacheservice.clock import Clock
-from cacheservice.tools.importers.packing import MAX_COLLECTION_BYTES
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.tools.importers.packing import (
+    MAX_COLLECTION_BYTES,
     TOO_MANY,
     TOO_MANY_BYTES,
     UnsupportedValue,

@@ -17,7 +17,7 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.keys import escape
-from cacheservice.limits import MAX_COLLECTION_ELEMENTS
+from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.testing import NodeProcess
 from cacheservice.tools.importers.importer import Importer
 from cacheservice.tools.importers.key_rules import KeyRules
@@ -169,7 +169,7 @@ def test_what_does_not_fit_is_left_out_as_a_whole(
     client.hset(
         "one huge field", mapping={**dict.fromkeys(map(str, range(100)), b"v"), "huge": bytes(20_000_000)}
     )
-    client.eval(f"for n = 0, {MAX_COLLECTION_ELEMENTS} do redis.call('rpush', 'many', 1) end", 0)
+    client.eval(f"for n = 0, {MAX_ELEMENTS_AT_ONCE} do redis.call('rpush', 'many', 1) end", 0)
     client.sadd("fits", "a")
     tally = imported()
     assert tally.left_out.pop(NAME_SIZE).count == 3

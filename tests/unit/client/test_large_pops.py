@@ -106,7 +106,7 @@ MEGABYTE = 1_000_000
 
 async def default_channel(stack: AsyncExitStack, route: str) -> tuple[grpc.aio.Channel, Client]:
     """Returns a channel with gRPC's default limits, and a client. `route` holds for the hash tag {a}."""
-    nodes = await two_settled(stack, replication_factor=1, max_collection_bytes="8MiB", max_memory="256MiB")
+    nodes = await two_settled(stack, replication_factor=1, max_memory="256MiB")
     address = address_of(
         next(node for node in nodes if node._node.ownership.is_primary("{a}") == (route == "local"))
     )

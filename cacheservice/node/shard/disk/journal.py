@@ -142,7 +142,7 @@ class Journal:
                 self._tags.add(packed)
 
     def edited(self, key: str, before: int, deltas: list[Delta], large: Large) -> None:
-        """Follows `wrote` for a large collection, so that only its deltas are written if the disk has their base.
+        """Follows `wrote` for a large collection, to write only its deltas if the disk has their base.
 
         `before` is the revision that it has replaced, or 0.
         """
@@ -166,7 +166,8 @@ class Journal:
         if not mode or (base and self._staged.get(key) != base):
             return
         if not base and key in self._pending.edits:
-            self._pending.edits[key] = Edits(0, [])  # These may build on earlier parts, which this one replaces.
+            # They may build on earlier parts, which this one replaces.
+            self._pending.edits[key] = Edits(0, [])
         if len(self._staged) >= MAX_MISSED_KEYS:
             self._staged.clear()
         self._staged[key] = revision

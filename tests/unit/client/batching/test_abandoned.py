@@ -136,9 +136,7 @@ async def test_a_cancelled_write_is_not_sent_with_its_batch(play: Play, connect:
 
 async def relayed_pair(stack: AsyncExitStack) -> tuple[list[Relay], list[str]]:
     """Starts two nodes, and returns a relay to each, and the relays' addresses."""
-    cluster = await stack.enter_async_context(
-        LocalCluster(2, max_value_bytes=2 * MAX_ON_STREAM, max_collection_bytes=2 * MAX_ON_STREAM)
-    )
+    cluster = await stack.enter_async_context(LocalCluster(2, max_value_bytes=2 * MAX_ON_STREAM))
     relays = [await Relay.start(split_address(address)[1], stack) for address in cluster.addresses]
     return relays, [f"127.0.0.1:{relay.port}" for relay in relays]
 
@@ -414,7 +412,7 @@ async def test_a_unary_write_is_revoked_whatever_error_its_retry_got(
     stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     size = 2 * MAX_ON_STREAM
-    cache = await connect([address_of(await started(stack, max_value_bytes=size, max_collection_bytes=size))])
+    cache = await connect([address_of(await started(stack, max_value_bytes=size))])
     await cache.set("k", b"no hash")
     delayed = DelayedCall(monkeypatch, disconnects=True)
     with pytest.raises(WrongKind):

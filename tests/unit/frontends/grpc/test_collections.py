@@ -45,8 +45,8 @@ class Cluster:
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
     async with AsyncExitStack() as stack:
-        first = await started(stack, node_id="n1", max_collection_bytes=1024)
-        second = await started(stack, node_id="n2", max_collection_bytes=1024, seeds=(address_of(first),))
+        first = await started(stack, node_id="n1")
+        second = await started(stack, node_id="n2", seeds=(address_of(first),))
         await settled(first, second)
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(address_of(first)))
         yield Cluster([first, second], channel)

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.limits import MAX_COLLECTION_BYTES
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HASH, LIST, SET, SORTED_SET
 from cacheservice.node.collections.hashes import NEVER, PackedHash
@@ -134,12 +133,6 @@ DAMAGED = {
     "a long member": value_of(SET, strings([b"a", b"b" * 1_025])),
     "a member that is not UTF-8": value_of(SET, strings([b"a", b"\xc3"])),
 }
-
-
-def test_a_collection_beyond_the_bound() -> None:
-    largest = MAX_COLLECTION_BYTES - len(made(PackedList().push_back([b"x"]))) + 1
-    assert is_accepted(made(PackedList().push_back([bytes(largest)])))
-    assert not is_accepted(made(PackedList().push_back([bytes(largest + 1)])))
 
 
 @pytest.mark.parametrize("name", SOUND)

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from cacheservice.errors import CollectionTooLarge, WrongKind
-from cacheservice.node.collections.encoding import ENCODING_VERSION, check_size
+from cacheservice.errors import WrongKind
+from cacheservice.node.collections.encoding import ENCODING_VERSION
 from cacheservice.node.collections.hashes import NEVER, PackedHash
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
@@ -49,9 +49,3 @@ def test_a_later_form_is_refused() -> None:
         match=f"a set in encoding {ENCODING_VERSION + 1}, but this node supports only {ENCODING_VERSION}",
     ):
         PackedSet(packed[:1] + bytes([ENCODING_VERSION + 1]) + packed[2:])
-
-
-def test_a_collection_has_a_bound_in_bytes() -> None:
-    check_size(4, 4)
-    with pytest.raises(CollectionTooLarge, match="5 bytes"):
-        check_size(5, 4)
