@@ -9,7 +9,7 @@ import asyncio
 import re
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -30,8 +30,9 @@ from tests.simulation.history import (
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.virtual_time import now, run
-from tests.simulation.workload import CACHED, TransactionWorkload, Workload
+from tests.simulation.workload import CACHED, LargeWorkload, TransactionWorkload, Workload
 from tests.simulation.world import SimNode, World
+from tests.unit.node.collections.tiny import tiny_sizes
 
 NODES = (3, 5, 3, 7, 4, 5, 3, 2)
 SHORT_SECONDS = (0.3, 0.5, 0.8, 0.8, 1.2, 2)
@@ -299,6 +300,9 @@ KINDS = {
     "disks-transactions": Kind(Story.full_disks, journal=JournalMode.WRITE, workload=TransactionWorkload),
     "transactions": Kind(Story.ring, workload=TransactionWorkload),
     "strict-transactions": Kind(Story.overlap, is_strict=True, workload=TransactionWorkload),
+    "large": Kind(Story.ring, workload=LargeWorkload),
+    "strict-large": Kind(Story.overlap, is_strict=True, workload=LargeWorkload),
+    "disks-large": Kind(Story.full_disks, journal=JournalMode.WRITE, workload=LargeWorkload),
 }
 
 
@@ -306,7 +310,8 @@ async def tell(kind: str, seed: int) -> tuple[list[str], list[BaseException]]:
     """Returns the trace and the violations of a story."""
     story = Story(KINDS[kind], seed)
     try:
-        with patch.object(flushes, "MERGE_FLUSH_MS", FLUSH_MS):
+        sizes = tiny_sizes() if KINDS[kind].workload is LargeWorkload else nullcontext()
+        with patch.object(flushes, "MERGE_FLUSH_MS", FLUSH_MS), sizes:
             return story.world.trace, await story.violations()
     finally:
         story.world.stop()

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.operations import (
     TO_LOAD,
     CollectionWritten,
@@ -38,7 +39,7 @@ from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.node.tasks import resolve
 from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections as codec
-from cacheservice.store import Packed, value_of
+from cacheservice.store import Packed, value_of, value_start
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.history import UNKNOWN, Call, Violation
 from tests.simulation.network import Deadline
@@ -60,6 +61,8 @@ AUDIT_SECONDS = 0.4
 
 class Workload:
     """Starts requests at random times, without waiting for earlier ones, so that stalls do not pause it."""
+
+    job_padding = b""
 
     def __init__(self, world: World, random: Random) -> None:
         self.history: defaultdict[str, list[Call]] = defaultdict(list)
@@ -206,7 +209,9 @@ class Workload:
         if self._random.random() < 0.45:
             job = next(self._values)
             await self._request(
-                codec.decode(pb.ListPushRequest(key=key, elements=[b"%d" % job])), "push", job
+                codec.decode(pb.ListPushRequest(key=key, elements=[b"%d" % job + self.job_padding])),
+                "push",
+                job,
             )
         else:
             await self._request(codec.decode(pb.ListPopRequest(key=key, count=1, at_front=True)), "pop")
@@ -307,10 +312,56 @@ class TransactionWorkload(Workload):
             for name, host in self._world.nodes.items():
                 node = host.node
                 if node.ownership.is_serving() and name in node.ownership.holders(keys[0]).in_sync:
-                    stored = [node.shard.store.peek(key, node.now_ms()) for key in keys]
-                    values = [int(value_of(cast("Packed | None", each)) or 0) for each in stored]
+                    values = [self._count_in(node.shard.store.peek(key, node.now_ms())) for key in keys]
                     if len(set(values)) > 1:
                         self._world.bugs.append(Violation(f"torn on {name} at {now():.3f}: {keys} {values}"))
+
+    def _count_in(self, packed: bytes | None) -> int:
+        return int(value_of(cast("Packed | None", packed)) or 0)
+
+
+class LargeWorkload(TransactionWorkload):
+    """Keeps counters in hashes of many parts under `tiny_sizes`, whose other fields keep changing."""
+
+    job_padding = b" " * 70
+
+    async def fill(self) -> None:
+        await super().fill()
+        for key in COUNTERS:
+            await asyncio.gather(*(self._churn(name, 60) for name in (f"{{{key}}}", f"{{{key}}}:twin")))
+
+    async def _count(self, key: str) -> None:
+        one, twin = f"{{{key}}}", f"{{{key}}}:twin"
+        increments = transaction(f"HINCRBY {one} n 1", f"HINCRBY {twin} n 1")
+        if self._random.random() < 0.1:
+            moves = (f"HINCRBY {twin} n 0", f"RENAME {twin} {twin}2", f"RENAME {twin}2 {twin}")
+            await self._send(transaction(*moves))
+        await asyncio.gather(
+            self._request(increments, "add", 1),
+            self._request(transaction(f"HINCRBY {one} n 0"), "add", 0),
+            self._churn(self._random.choice((one, twin)), 2),
+            self._compare_copies(one, twin),
+        )
+
+    async def _churn(self, key: str, count: int) -> None:
+        fields = [f"field-{self._random.randrange(100)}" for _ in range(count + 1)]
+        values = " ".join(f"{field} {next(self._values)}" for field in fields[1:])
+        await self._send(transaction(f"HSET {key} {values}", f"HDEL {key} {fields[0]}"))
+
+    async def _send(self, operation: Transaction) -> None:
+        deadline = Deadline(1_000)
+
+        async def work(host: SimNode) -> list[Result]:
+            return await host.serve(operation, deadline.left_ms())
+
+        with suppress(PeerUnreachable, CacheServiceError):
+            await self._world.network.call(CLIENTS, self._candidates(operation.key)[0].address, 1_000, work)
+
+    def _count_in(self, packed: bytes | None) -> int:
+        if packed is None:
+            return 0
+        found = StoredCollection(packed, value_start(packed), 1, 0, self._random).as_hash().get([b"n"])
+        return int(found[b"n"][0]) if found else 0
 
 
 def transaction(*commands: str) -> Transaction:

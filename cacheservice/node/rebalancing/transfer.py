@@ -16,9 +16,9 @@ from cacheservice.node.collections.large import large_in, with_deltas
 from cacheservice.node.collections.parts import parts_of
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import NO_BASE, Change, contents_in
+from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.plan import batches
-from cacheservice.node.replication.large_copies import LargeCopies
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -65,8 +65,8 @@ class Transfer:
         inline = (_with_contents(each) for each in changes if contents_in((each,)) <= MAX_INLINE_BYTES)
         refused = await self._send_unchanged(node_id, inline, term, if_room=if_room)
         for change in [each for each in changes if contents_in((each,)) > MAX_INLINE_BYTES]:
-            if await self._copies.stage(node_id, change.key, if_room=if_room):
-                refused += await self._send_unchanged(node_id, [change], term, if_room=if_room)
+            if prepared := await self._copies.prepare(node_id, change, if_room=if_room):
+                refused += await self._send_unchanged(node_id, [prepared], term, if_room=if_room)
             else:
                 refused.append(change.key)
         return refused

@@ -30,10 +30,10 @@ from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Tran
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
+from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrites, Listed
-from cacheservice.node.replication.large_copies import LargeCopies
 from cacheservice.node.shard import large, merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
@@ -205,8 +205,9 @@ class Reconciliation:
     async def _staged(self, primary: str, offer: Change, kind: OfferKind) -> Change:
         """Sends a large collection ahead of its offer. One that does not fit is offered as a deletion."""
         entry = offer.entry
-        if entry is None or await self._copies.stage(primary, offer.key, if_room=kind is OfferKind.COPIES):
-            return offer
+        prepared = await self._copies.prepare(primary, offer, if_room=kind is OfferKind.COPIES)
+        if prepared is not None or entry is None:
+            return prepared or offer
         entry.value, entry.collection, entry.absent, entry.load_ms = b"", False, True, 0
         return Change.of(offer.key, entry)
 

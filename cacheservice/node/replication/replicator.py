@@ -20,10 +20,10 @@ from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, tim
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, Change, GroupMark, bytes_in
+from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.hints import Hints
-from cacheservice.node.replication.large_copies import LargeCopies
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
@@ -105,7 +105,7 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()
-        self.copies = LargeCopies(shard, transport, ownership, pacer, self.hints, self.replicate)
+        self.copies = LargeCopies(shard, transport, ownership, pacer, self.hints.add, self.replicate)
         self._lacking: dict[Any, Any] = self.copies.lacking
         self._bytes_in_flight = 0
         self._shard = shard

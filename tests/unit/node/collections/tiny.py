@@ -10,7 +10,7 @@ SIZES = {
     "cacheservice.node.collections.tree.LEAF_BYTES": 48,
     "cacheservice.node.collections.tree.FANOUT": 4,
     "cacheservice.node.collections.forms.MAX_PACKED_BYTES": 64,
-    "cacheservice.node.replication.large_copies.PART_BYTES": 200,
+    "cacheservice.node.rebalancing.large_copies.PART_BYTES": 200,
     "cacheservice.persistence.assembly.PART_BYTES": 200,
     "cacheservice.node.rebalancing.transfer.MAX_INLINE_BYTES": 2_000,
 }

@@ -21,11 +21,9 @@ from cacheservice.node.collections.parts import Progress
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.pacer import Pacer
-from cacheservice.node.replication.hints import Hints
 from cacheservice.node.shard import large, merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.takeover import Acks
 
 _log = logging.getLogger(__name__)
 
@@ -42,6 +40,7 @@ class _State(Enum):
     ASKING = auto()
     SENDING = auto()
     REFUSED = auto()
+    INSTALLING = auto()
 
 
 class _Copy:
@@ -52,11 +51,15 @@ class _Copy:
         self.key = key
         self.if_room = if_room
         self.state = _State.ASKING
+        self.base = 0
+        """A revision that the node has, if the next change must bring all deltas since then."""
         self.is_missed = False
         """Whether the node has missed a write, so that the key's state must follow the parts."""
         self.waiters: list[Callable[[], None]] = []
-        self.outcome: asyncio.Future[bool | PeerUnreachable] = asyncio.get_running_loop().create_future()
-        """Whether the node had room, after the first attempt."""
+        self.outcome: asyncio.Future[int | PeerUnreachable | None] = (
+            asyncio.get_running_loop().create_future()
+        )
+        """The result of the first `LargeCopies._attempt`."""
 
 
 class LargeCopies:
@@ -68,11 +71,11 @@ class LargeCopies:
         transport: Transport,
         ownership: Ownership,
         pacer: Pacer,
-        hints: Hints,
-        replicate: Callable[[Sequence[Change], int], Awaitable[Acks]],
+        add_hint: Callable[[str], None],
+        replicate: Callable[[Sequence[Change], int], Awaitable[object]],
     ) -> None:
-        self.lacking: dict[tuple[str, str], _Copy | int] = {}
-        """By node and key: the running copy, or the revision that the next change has to begin from."""
+        self.lacking: dict[tuple[str, str], _Copy] = {}
+        """The latest running copy, by node and key."""
         self.completed = 0
         """Number of collections that were sent in parts."""
         self._replicate = replicate
@@ -80,7 +83,7 @@ class LargeCopies:
         self._transport = transport
         self._ownership = ownership
         self._pacer = pacer
-        self._hints = hints
+        self._add_hint = add_hint
         self._copies: dict[_Copy, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(COPIES_AT_ONCE)
 
@@ -99,24 +102,24 @@ class LargeCopies:
             for copy in self._copies
         )
 
-    async def stage(self, node_id: str, key: str, *, if_room: bool) -> bool:
-        """Sends the node what it lacks of the key's collection. Returns False if it has no room.
+    async def prepare(self, node_id: str, change: Change, *, if_room: bool) -> Change | None:
+        """Sends the node what it lacks of a large collection, and returns the change that completes it.
 
-        Raises PeerUnreachable.
+        Returns None if it has no room. Raises PeerUnreachable.
         """
-        outcome = await asyncio.shield(self._copy(node_id, key, if_room=if_room).outcome)
-        if isinstance(outcome, PeerUnreachable):
-            raise outcome
-        return outcome
+        base = await asyncio.shield(self._copy(node_id, change.key, if_room=if_room).outcome)
+        if isinstance(base, PeerUnreachable):
+            raise base
+        return None if base is None else self._rebased(change, base, self._shard.max_response_bytes // 2)
 
     def is_refused(self, node_id: str, key: str) -> bool:
         """Whether a write must fail, because a node that needs the key's collection has no room for it."""
         copy = self.lacking.get((node_id, key))
-        return isinstance(copy, _Copy) and copy.state is _State.REFUSED and not self._may_lack(copy)
+        return copy is not None and copy.state is _State.REFUSED and not self._may_lack(copy)
 
     def catch_up(self, node_id: str, key: str, resend: Callable[[], None]) -> None:
         """Handles a replica that lacks the base of a write. Calls `resend` later, once that may succeed."""
-        if isinstance(self.lacking.get((node_id, key)), int) or large.stored(self._shard, key) is None:
+        if large.stored(self._shard, key) is None:
             asyncio.get_running_loop().call_soon(resend)
             return
         copy = self._copy(node_id, key, if_room=False)
@@ -131,23 +134,29 @@ class LargeCopies:
         for row, change in enumerate(changes):
             lack = self.lacking.get((node_id, change.key))
             packed = None if lack is None else change.packed
-            if lack is None or packed is None or not (start := summary_start(packed)):
+            if lack is None or packed is None or not summary_start(packed):
                 continue
-            if isinstance(lack, int):
-                del self.lacking[node_id, change.key]
-                summary = Summary(packed, start)
-                if (deltas := self._since([lack], summary.revision, room)) is not None:
-                    adapted[row] = change.with_entry(summary.with_deltas(deltas))
-                    room -= adapted[row].size
+            if base := lack.base:
+                if change.group is None:  # A group fails as a whole until all of its keys have a base.
+                    lack.base = 0
+                adapted[row] = self._rebased(change, base, room)
+                room -= adapted[row].size
             elif self._may_lack(lack):
                 lack.is_missed = True
                 adapted[row] = change.with_entry(None)
                 adapted[row].kind = ABSENCE
         return adapted
 
+    def _rebased(self, change: Change, base: int, max_bytes: int) -> Change:
+        """Returns the change with all deltas since `base`, if the backlog has them and they fit."""
+        packed = change.packed or b""
+        summary = Summary(packed, summary_start(packed))
+        deltas = self._since([base], summary.revision, max_bytes)
+        return change if deltas is None else change.with_entry(summary.with_deltas(deltas))
+
     def _may_lack(self, copy: _Copy) -> bool:
         """Whether writes are acknowledged without the node, as if it had evicted the collection."""
-        if copy.state is _State.ASKING:
+        if copy.state in (_State.ASKING, _State.INSTALLING):
             return False
         guarantee = self._shard.namespaces.of(copy.key).guarantee
         return (
@@ -161,9 +170,10 @@ class LargeCopies:
         return None if deltas is None or sum(each.size for each in deltas) > max_bytes else deltas
 
     def _copy(self, node_id: str, key: str, *, if_room: bool) -> _Copy:
-        copy = self.lacking.get((node_id, key))
-        if not isinstance(copy, _Copy):
+        copy = earlier = self.lacking.get((node_id, key))
+        if copy is None or copy.state is _State.INSTALLING:
             copy = self.lacking[node_id, key] = _Copy(node_id, key, if_room=if_room)
+            copy.base = 0 if earlier is None else earlier.base
             self._copies[copy] = asyncio.create_task(self._run(copy))
         return copy
 
@@ -180,7 +190,7 @@ class LargeCopies:
                 base = await self._attempt(copy)
             is_settled = base is None and not self._ownership.is_strict(copy.key)
             if base is not None and copy.is_missed and self._is_replica(copy):
-                self.lacking[name] = base
+                copy.state, copy.base = _State.INSTALLING, base
                 self._ownership.drop_stale((copy.key,))
                 sent = self._replicate([merging.full_state_of(self._shard, copy.key)], TIMEOUT_MS)
                 self._wake(copy)
@@ -190,12 +200,11 @@ class LargeCopies:
             if not copy.outcome.done():
                 copy.outcome.set_result(failure)
         finally:
-            found = self.lacking.get(name)
-            if found is copy or isinstance(found, int):
+            if self.lacking.get(name) is copy:
                 del self.lacking[name]
             del self._copies[copy]
             if copy.is_missed and not is_settled:
-                self._hints.add(copy.key)
+                self._add_hint(copy.key)
         self._wake(copy)
 
     def _is_replica(self, copy: _Copy) -> bool:
@@ -206,7 +215,7 @@ class LargeCopies:
         """Returns a recent revision that the node has. Returns None, after a pause, if it has no room."""
         base = await self._send(copy)
         if not copy.outcome.done():
-            copy.outcome.set_result(base is not None)
+            copy.outcome.set_result(base)
         if base is None:
             if copy.state is not _State.REFUSED and not copy.if_room:
                 _log.warning("%s has no room for a copy of %s", copy.node_id, format_key(copy.key))
@@ -224,7 +233,7 @@ class LargeCopies:
         if (missed := self._since(held, current.revision, max_bytes // 2)) is not None:
             return missed[0].base if missed else current.revision
         if copy.state is _State.ASKING:
-            copy.state = _State.SENDING
+            copy.state, copy.base = _State.SENDING, 0
             self._wake(copy)
         progress = Progress()
         async with self._turns:
@@ -236,13 +245,13 @@ class LargeCopies:
                 )
                 if since is None:
                     progress, since = Progress(), []
-                part = encode_deltas(progress.next_part(current, since, min(PART_BYTES, max_bytes // 2)))
-                revisions = await self._call(copy, part, current.memory)
+                part = progress.next_part(current, since, min(PART_BYTES, max_bytes // 2))
+                revisions = await self._call(copy, encode_deltas(part), current.memory)
                 if revisions is None:
                     return None
                 if revisions[0] != progress.staged:
                     progress = Progress()
-                await self._pacer.sent(len(part))
+                await self._pacer.sent(part[-1].size)  # Slowing the writes' deltas would only add more.
         self.completed += 1
         return progress.revision
 
