@@ -10,7 +10,14 @@ from random import Random
 from time import thread_time
 from typing import Final
 
-from cacheservice.errors import CacheServiceError, InvalidArgument, NamespaceFull, PermissionDenied, WrongKind
+from cacheservice.errors import (
+    CacheServiceError,
+    CollectionTooLarge,
+    InvalidArgument,
+    NamespaceFull,
+    PermissionDenied,
+    WrongKind,
+)
 from cacheservice.keys import (
     DATABASE_MARK,
     ESCAPED_MARK,
@@ -19,11 +26,12 @@ from cacheservice.keys import (
     to_bytes,
     to_text,
 )
-from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.limits import MAX_EDITED_ELEMENTS, MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.shard.keyspace import Keyspace
-from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Error, Reply
+from cacheservice.resp import slices
+from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply, encode
 from cacheservice.resp.table import lookup
 
 DATABASES: Final = 16
@@ -79,7 +87,8 @@ def error_reply(error: CacheServiceError) -> Error:
 class Database:
     """One database within a transaction. `Keyspace` describes the methods that take a key's name."""
 
-    def __init__(self, keyspace: Keyspace, number: int, version: int) -> None:
+    def __init__(self, keyspace: Keyspace, number: int, version: int, is_alone: bool = False) -> None:
+        """If the transaction's only command `is_alone`, not within MULTI, it may remain unfinished."""
         self.keyspace = keyspace
         self.number = number
         self.version = version
@@ -93,6 +102,15 @@ class Database:
         self._message_bytes = 0
         self._began = 0.0
         self._lookups = 0
+        self._is_alone = is_alone
+        self._depth = 0
+        self._done = 0
+        self._total = 0
+        """If `_done` is not 0, the running command has handled only so many of its `_total` elements."""
+
+    @property
+    def is_in_script(self) -> bool:
+        return self._depth > 1
 
     def check_time(self) -> None:
         """Raises InvalidArgument if CPU_SECONDS have been used since the first call."""
@@ -100,21 +118,58 @@ class Database:
         self._began = self._began or now
         if now - self._began + self.script_seconds > CPU_SECONDS:
             raise InvalidArgument(
-                f"a transaction must take at most {CPU_SECONDS * 1_000:.0f} ms of CPU time; "
-                "use fewer commands or keys, or a pipeline without MULTI"
+                f"a transaction must take at most {CPU_SECONDS * 1_000:.0f} ms of CPU time; use fewer "
+                "commands, keys or elements, a pipeline without MULTI, or HSCAN, SSCAN and ZSCAN"
             )
 
     def call(self, args: list[bytes]) -> Reply:
         """Runs a command. If it raises, undoes its writes and messages, and returns the error."""
         savepoint, published = self.keyspace.savepoint(), len(self.messages)
+        self._depth += 1
         try:
-            return lookup(args).run(self, args)
+            reply = lookup(args).run(self, args)
+            return self._continue(args, reply) if self._done else reply
         except (Error, CacheServiceError) as error:
             self.keyspace.roll_back()
             del self.messages[published:]
             return Error(error.text) if isinstance(error, Error) else error_reply(error)
         finally:
+            self._depth -= 1
+            self._done = 0
             self.keyspace.release(savepoint)
+
+    def first_slice(self, name: bytes, count: int) -> int:
+        """Returns how many of its `count` elements a command must handle now; see slices.py.
+
+        Raises CollectionTooLarge if they must be handled atomically, and are too many for that.
+        """
+        if count <= slices.SLICE_ELEMENTS:
+            return count
+        may_pause = self._is_alone and not self.is_in_script
+        if self.collection(name).large is None:  # An element then costs much less.
+            done = min(count, MAX_EDITED_ELEMENTS) if may_pause else count
+        elif may_pause or count <= MAX_EDITED_ELEMENTS:
+            self.check_time()
+            done = slices.SLICE_ELEMENTS
+        else:
+            raise CollectionTooLarge(
+                f"within MULTI or a script, a command may concern at most {MAX_EDITED_ELEMENTS:,} elements "
+                f"of a large collection, not {count:,}; send it alone, or fewer elements at a time"
+            )
+        if done < count:
+            self._done, self._total = done, count
+        return done
+
+    def _continue(self, args: list[bytes], reply: Reply) -> Reply:
+        """Runs the other slices of a command, or leaves them to the front end."""
+        if self._is_alone and not self.is_in_script:
+            return Encoded(slices.with_progress(encode(reply, self.version), self._done, self._total))
+        remainder = slices.Remainder(args, self._total)
+        while (following := remainder.after(self._done)) is not None:
+            self._done = 0
+            self.check_time()
+            reply = slices.joined(reply, lookup(following).run(self, following))
+        return reply
 
     def key(self, name: bytes) -> str:
         self._lookups += 1

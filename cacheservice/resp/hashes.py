@@ -6,20 +6,26 @@ from typing import Final
 
 from cacheservice.keys import unescape
 from cacheservice.node.collections.hashes import NEVER, ExpiringValue, HashView
+from cacheservice.node.collections.large import check_edited
 from cacheservice.node.counters import format_integer
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import EXPIRY_UNITS, expiry_conditions, may_expire, time_to_live
 from cacheservice.resp.members import (
+    MAX_PAGE,
     SAMPLES,
     SCANS,
+    Scan,
     check_cursor,
     random_rows,
+    read_sample,
     sample_options,
-    scan_options,
+    sample_size,
     sought,
+    sought_slice,
     storable,
 )
 from cacheservice.resp.protocol import OK, Error, Map, Pairs, Reply
+from cacheservice.resp.rows import FIELDS, FIELDS_AND_VALUES, VALUES, copied_rows, is_long
 from cacheservice.resp.strings import (
     DECIMAL,
     GETEX_OPTIONS,
@@ -37,6 +43,8 @@ _HSETEX_OPTIONS: Final = {
     **dict.fromkeys([b"fnx", b"fxx"], "fields"),
 }
 _WRONG_COUNT: Final = "ERR numfields should be greater than 0 and match the provided number of fields"
+_COLUMNS: Final = {b"hgetall": FIELDS_AND_VALUES, b"hkeys": FIELDS, b"hvals": VALUES}
+_MAX_PAGE_BYTES: Final = 1024 * 1024
 _NO_FIELD: Final = -2
 _NO_EXPIRY: Final = -1
 
@@ -52,7 +60,8 @@ def hset(db: Database, args: list[bytes]) -> Reply:
     name = args[0].lower()
     if len(args) % 2:
         raise wrong_arity(name.decode())
-    fields = {storable(args[at]): (args[at + 1], NEVER) for at in range(2, len(args), 2)}
+    names = [storable(field) for field in args[2::2]]
+    fields = {names[at]: (args[3 + 2 * at], NEVER) for at in range(db.first_slice(args[1], len(names)))}
     edit, added = _open(db, args[1]).set(fields, if_absent=name == b"hsetnx")
     db.edit(args[1], edit)
     return OK if name == b"hmset" else added
@@ -60,7 +69,7 @@ def hset(db: Database, args: list[bytes]) -> Reply:
 
 @command("hdel", -3, reads=FIRST, writes=FIRST)
 def hdel(db: Database, args: list[bytes]) -> Reply:
-    edit, removed = _open(db, args[1]).remove([sought(field) for field in args[2:]])
+    edit, removed = _open(db, args[1]).remove(sought_slice(db, args[1], args[2:]))
     db.edit(args[1], edit)
     return removed
 
@@ -102,38 +111,62 @@ def _flat(items: list[tuple[bytes, ExpiringValue]], with_values: bool) -> list[b
 
 
 @command("hgetall", 2, reads=FIRST)
-def hgetall(db: Database, args: list[bytes]) -> Reply:
-    return Map(_flat(_open(db, args[1]).items(), True))
-
-
 @command("hkeys", 2, reads=FIRST)
-def hkeys(db: Database, args: list[bytes]) -> Reply:
-    return _flat(_open(db, args[1]).items(), False)
-
-
 @command("hvals", 2, reads=FIRST)
-def hvals(db: Database, args: list[bytes]) -> Reply:
-    return [value for _, (value, _expires) in _open(db, args[1]).items()]
+def hgetall(db: Database, args: list[bytes]) -> Reply:
+    stored, columns = db.collection(args[1]), _COLUMNS[args[0].lower()]
+    found = stored.as_hash()
+    if is_long(db, stored, found.rows):
+        return copied_rows(db, stored, columns, 0, found.rows)
+    if columns == VALUES:
+        return [value for _, (value, _expires) in found.items()]
+    return _flat(found.items(), False) if columns == FIELDS else Map(_flat(found.items(), True))
 
 
 @command("hscan", -3, reads=FIRST, differences=SCANS)
 def hscan(db: Database, args: list[bytes]) -> Reply:
     check_cursor(args[2])
-    items = _open(db, args[1]).items()
-    pattern, with_values = scan_options(args if items else [])
-    return [b"0", _flat([item for item in items if pattern.matches(unescape(item[0]))], with_values)]
+    found = _open(db, args[1])
+    if not found.has_fields():
+        return [b"0", []]
+    scan = Scan(db, args)
+    items, last = found.page(scan.after, scan.count, min(_MAX_PAGE_BYTES, db.keyspace.max_bytes // 4))
+    items = [item for item in items if scan.pattern.matches(unescape(item[0]))]
+    return scan.reply(last, _flat(items, scan.paired))
 
 
 @command("hrandfield", -2, reads=FIRST, differences=SAMPLES)
 def hrandfield(db: Database, args: list[bytes]) -> Reply:
     count, with_values = sample_options(args, b"withvalues")
-    items = _open(db, args[1]).items()
-    items = [items[row] for row in random_rows(db, len(items), count)]
-    db.keyspace.check_size(sum([len(field) + with_values * len(value) for field, (value, _) in items]))
-    flat = _flat(items, with_values)
+    found = _open(db, args[1])
+    places = _random_places(db, found, count)
+    flat = read_sample(db, places, lambda place: [*_flat(found.candidate(place), with_values)])
     if args[2:]:
         return Pairs(flat) if with_values else flat
     return flat[0] if flat else None
+
+
+def _random_places(db: Database, found: HashView, count: int) -> list[int]:
+    """Draws candidates like `random_rows`, and draws again for each that has expired."""
+    size, left = found.size, found.candidates()
+    if size == left:
+        return random_rows(db, size, count)
+    places: list[int] = []
+    moved: dict[int, int] = {}  # A shuffle of Fisher and Yates that stores only what it has changed.
+    wanted, draws = sample_size(size, count), 0
+    while len(places) < wanted:
+        if draws % MAX_PAGE == 0:
+            db.check_time()
+        draws += 1
+        index = db.random.randrange(left)
+        place = moved.get(index, index)
+        is_alive = bool(found.candidate(place))
+        if is_alive:
+            places.append(place)
+        if count > 0 or not is_alive:
+            left -= 1
+            moved[index] = moved.get(left, left)
+    return places
 
 
 @command("hincrby", 4, reads=FIRST, writes=FIRST)
@@ -182,7 +215,7 @@ def _expiry(db: Database, name: bytes, unit: bytes, time: bytes) -> int:
 
 def _read_and_expire(db: Database, name: bytes, names: list[bytes], expires: int | None) -> Reply:
     """Returns the values of fields. Gives them a new expiry time, if any; a past one removes them."""
-    found, fields = _open(db, name), [sought(field) for field in names]
+    found, fields = _open(db, name), sought_slice(db, name, names)
     values = {field: value for field, (value, _) in found.get(fields).items()}
     if expires is not None:
         if expires <= db.wall_ms:
@@ -217,6 +250,8 @@ def hsetex(db: Database, args: list[bytes]) -> Reply:
     unit, time = options.get("expiry", (b"", b""))
     expires = _expiry(db, args[0], unit, time)
     fields = {storable(pairs[index]): (pairs[index + 1], expires) for index in range(0, len(pairs), 2)}
+    if db.collection(args[1]).large is not None:
+        check_edited(len(fields))
     stored = found.get(fields)
     if (b"fnx" in given and stored) or (b"fxx" in given and len(stored) < len(fields)):
         return 0
@@ -244,7 +279,7 @@ def hpersist(db: Database, args: list[bytes]) -> Reply:
 
 def _expire(db: Database, name: bytes, names: list[bytes], expires: int, conditions: set[bytes]) -> list[int]:
     """Sets the expiry of fields. Returns for each _NO_FIELD, 0 (condition unmet), 1 (set) or 2 (removed)."""
-    found, fields = _open(db, name), [sought(field) for field in names]
+    found, fields = _open(db, name), sought_slice(db, name, names)
     stored = found.get(fields)
     outcomes: list[int] = []
     for field in fields:
@@ -266,7 +301,7 @@ def _expire(db: Database, name: bytes, names: list[bytes], expires: int, conditi
 @command("hexpiretime", -5, reads=FIRST)
 @command("hpexpiretime", -5, reads=FIRST)
 def httl(db: Database, args: list[bytes]) -> Reply:
-    name, fields = args[0].lower(), [sought(field) for field in _counted(args, 2, error=SYNTAX)]
+    name, fields = args[0].lower(), sought_slice(db, args[1], _counted(args, 2, error=SYNTAX))
     since, unit = db.wall_ms if name.endswith(b"ttl") else 0, 1 if name.startswith(b"hp") else 1_000
     times = {
         field: _NO_EXPIRY if expires == NEVER else (expires - since + unit // 2) // unit

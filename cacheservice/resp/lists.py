@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
+from cacheservice.node.collections.large import too_much_to_read
 from cacheservice.node.collections.lists import ListView
+from cacheservice.resp import slices
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import NO_SUCH_KEY, ONE_TAG
 from cacheservice.resp.members import (
@@ -15,7 +20,12 @@ from cacheservice.resp.members import (
     signed_count,
 )
 from cacheservice.resp.protocol import NULL_ARRAY, OK, Error, Reply
+from cacheservice.resp.rows import ELEMENTS, copied_rows, is_long
 from cacheservice.resp.table import FIRST, SYNTAX, command, integer, wrong_arity
+
+_FIRST_CHUNK_BYTES: Final = 2 * 1024
+_MAX_CHUNK_BYTES: Final = 128 * 1024
+"""A search reads chunks that double in size, because most end near the head or tail."""
 
 
 def _open(db: Database, name: bytes) -> ListView:
@@ -55,7 +65,13 @@ def pop(db: Database, args: list[bytes]) -> Reply:
     count = at_least(0, args[2], NOT_POSITIVE) if args[2:] else 1
     if not db.kind(args[1]):
         return NULL_ARRAY if args[2:] else None
-    elements = _pop(db, args[1], args[0].lower() == b"lpop", count)
+    stored, left = db.collection(args[1]), args[0].lower() == b"lpop"
+    if is_long(db, stored, count):
+        found = stored.as_list()
+        start, stop = (0, min(count, found.size)) if left else (max(0, found.size - count), found.size)
+        db.edit(args[1], found.splice([(start, stop, 0)], []))
+        return copied_rows(db, stored, ELEMENTS, start, stop, not left)
+    elements = _pop(db, args[1], left, count)
     return elements if args[2:] else elements[0]
 
 
@@ -89,8 +105,11 @@ def llen(db: Database, args: list[bytes]) -> Reply:
 
 @command("lrange", 4, reads=FIRST)
 def lrange(db: Database, args: list[bytes]) -> Reply:
-    first, last, found = integer(args[2]), integer(args[3]), _open(db, args[1])
+    first, last, stored = integer(args[2]), integer(args[3]), db.collection(args[1])
+    found = stored.as_list()
     start, stop = rows_between(first, last, found.size)
+    if is_long(db, stored, stop - start):
+        return copied_rows(db, stored, ELEMENTS, start, stop)
     return found.elements(start, stop)
 
 
@@ -126,7 +145,7 @@ def lset(db: Database, args: list[bytes]) -> Reply:
 @command("linsert", 5, reads=FIRST, writes=FIRST)
 def linsert(db: Database, args: list[bytes]) -> Reply:
     before, found = is_first(args[2], b"before", b"after"), _open(db, args[1])
-    rows = _rows_of(found, args[3], False, 0)
+    rows = _rows_of(db, found, args[3], 1, False)
     if not rows:
         return -1 if found.size else 0
     row = rows[0] if before else rows[0] + 1
@@ -137,7 +156,11 @@ def linsert(db: Database, args: list[bytes]) -> Reply:
 @command("lrem", 4, reads=FIRST, writes=FIRST)
 def lrem(db: Database, args: list[bytes]) -> Reply:
     count, found = signed_count(args[2]), _open(db, args[1])
-    rows = _rows_of(found, args[3], count < 0, 0)[: abs(count) or found.size]
+    limit = abs(count) or found.size
+    if db.collection(args[1]).large is not None:
+        limit = min(limit, slices.SLICE_ELEMENTS + 1)  # Enough to tell whether another slice follows.
+    rows = _rows_of(db, found, args[3], limit, count < 0)
+    rows = rows[: db.first_slice(args[1], len(rows))]
     db.edit(args[1], found.splice([(row, row + 1, 0) for row in rows], []))
     return len(rows)
 
@@ -157,15 +180,29 @@ def lpos(db: Database, args: list[bytes]) -> Reply:
                 "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
                 "or use negative to start from the end of the list"
             )
-    rows = _rows_of(_open(db, args[1]), args[2], rank < 0, limits.get(b"MAXLEN", 0))[abs(rank) - 1 :]
-    if b"COUNT" in limits:
-        return rows[: limits[b"COUNT"] or len(rows)]
-    return rows[0] if rows else None
+    found, skipped = _open(db, args[1]), abs(rank) - 1
+    count = min(limits.get(b"COUNT", 1) or found.size, MAX_ELEMENTS_AT_ONCE + 1)
+    rows = _rows_of(db, found, args[2], skipped + count, rank < 0, limits.get(b"MAXLEN", 0))[skipped:]
+    if len(rows) > MAX_ELEMENTS_AT_ONCE:
+        raise too_much_to_read("too many positions", f"{MAX_ELEMENTS_AT_ONCE:,}")
+    return rows if b"COUNT" in limits else rows[0] if rows else None
 
 
-def _rows_of(found: ListView, element: bytes, backwards: bool, depth: int) -> list[int]:
-    """Returns the positions of an element among the first or last `depth` elements; 0 stands for all."""
-    depth = min(depth or found.size, found.size)
-    start = found.size - depth if backwards else 0
-    rows = [start + at for at, stored in enumerate(found.elements(start, start + depth)) if stored == element]
-    return rows[::-1] if backwards else rows
+def _rows_of(
+    db: Database, found: ListView, element: bytes, limit: int, backwards: bool, depth: int = 0
+) -> list[int]:
+    """Returns up to `limit` positions of an element among the first or last `depth`; 0 stands for all."""
+    left, chunk_bytes = min(depth or found.size, found.size), _FIRST_CHUNK_BYTES
+    at = found.size if backwards else 0
+    rows: list[int] = []
+    while left and len(rows) < limit:
+        if chunk_bytes == _MAX_CHUNK_BYTES:
+            db.check_time()
+        count = min(left, found.count_within(at, chunk_bytes, backwards=backwards))
+        if backwards:
+            rows += found.positions(element, at - count, at)[::-1]
+        else:
+            rows += found.positions(element, at, at + count)
+        at, left = at - count if backwards else at + count, left - count
+        chunk_bytes = min(2 * chunk_bytes, _MAX_CHUNK_BYTES)
+    return rows[: min(limit, len(rows))]

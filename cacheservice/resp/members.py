@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.keys import escape
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE, MAX_MEMBER_BYTES
-from cacheservice.node.collections.encoding import count_in
+from cacheservice.node.collections.large import too_much_to_read
 from cacheservice.resp.database import Database
 from cacheservice.resp.glob import Glob
-from cacheservice.resp.keys import ONE_TAG
-from cacheservice.resp.protocol import Error
+from cacheservice.resp.protocol import Error, Reply
 from cacheservice.resp.table import MAX_INTEGER, SYNTAX, integer
 
-MAX_COMBINED_MEMBERS: Final = MAX_ELEMENTS_AT_ONCE
-"""Maximum number of members that a union, intersection or difference may have to visit."""
+MAX_PAGE: Final = 1_000
+"""Maximum number of elements in a page, of a scan or between two checks of the CPU time."""
 
-COMBINES: Final = f"{ONE_TAG} They may have {MAX_COMBINED_MEMBERS:,} members together."
-SAMPLES: Final = f"A negative count must be at least -{MAX_ELEMENTS_AT_ONCE:,}."
-SCANS: Final = "Returns all matches at once with cursor 0, as Redis does for small collections."
+SAMPLES: Final = f"At most {MAX_ELEMENTS_AT_ONCE:,} elements."
+SCANS: Final = f"At most {MAX_PAGE:,} a call, but all of a small collection. Starts over after a failover."
 
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 NO_KEYS: Final = "ERR numkeys should be greater than 0"
@@ -29,6 +28,11 @@ _SCAN_FLAGS: Final = {b"novalues": "HSCAN", b"noscores": "ZSCAN"}
 def sought(name: bytes) -> bytes:
     """Returns the stored form of a member or field to look up. One that is too long matches nothing."""
     return escape(name[: 2 * MAX_MEMBER_BYTES])
+
+
+def sought_slice(db: Database, key: bytes, names: list[bytes]) -> list[bytes]:
+    """Returns the `Database.first_slice` of the members or fields to look up, as they are stored."""
+    return [sought(names[at]) for at in range(db.first_slice(key, len(names)))]
 
 
 def storable(name: bytes) -> bytes:
@@ -104,13 +108,9 @@ def cardinality_limit(options: list[bytes]) -> int:
     return limit or MAX_INTEGER
 
 
-def check_combined(db: Database, names: list[bytes]) -> None:
-    """Raises InvalidArgument if the collections together have too many members, or bytes for a message."""
-    inputs = [db.collection(name) for name in names]
-    db.keyspace.check_size(sum([len(stored.packed) - stored.start for stored in inputs]))
-    members = sum([count_in(stored.packed, stored.start) for stored in inputs])
-    if members > MAX_COMBINED_MEMBERS:
-        raise InvalidArgument.of("the members of all keys", f"at most {MAX_COMBINED_MEMBERS}", str(members))
+def members_per_page(db: Database) -> int:
+    """Returns how many members fit into a page, and into half a message however long they are."""
+    return max(1, min(MAX_PAGE, db.keyspace.max_bytes // (2 * MAX_MEMBER_BYTES)))
 
 
 def sample_options(args: list[bytes], flag: bytes) -> tuple[int, bool]:
@@ -121,13 +121,38 @@ def sample_options(args: list[bytes], flag: bytes) -> tuple[int, bool]:
     return count, paired
 
 
-def random_rows(db: Database, size: int, count: int) -> list[int]:
-    """Returns up to `count` distinct rows or, if it is negative, -count rows that may repeat."""
-    if count >= 0 or not size:
-        return db.random.sample(range(size), min(abs(count), size))
-    if -count > MAX_ELEMENTS_AT_ONCE:
+def sample_size(size: int, count: int) -> int:
+    """Returns how many of `size` elements to draw: up to `count` distinct ones, or -count that may repeat."""
+    if size and -count > MAX_ELEMENTS_AT_ONCE:
         raise Error(f"ERR value is out of range, count must be at least {-MAX_ELEMENTS_AT_ONCE}")
-    return db.random.choices(range(size), k=-count)
+    if min(count, size) > MAX_ELEMENTS_AT_ONCE:
+        raise too_much_to_read(f"{min(count, size):,} elements", f"{MAX_ELEMENTS_AT_ONCE:,}")
+    return -count if size and count < 0 else min(abs(count), size)
+
+
+def random_rows(db: Database, size: int, count: int) -> list[int]:
+    """Draws `sample_size` rows."""
+    wanted = sample_size(size, count)
+    if wanted > MAX_PAGE:
+        db.check_time()
+    return db.random.choices(range(size), k=wanted) if count < 0 else db.random.sample(range(size), wanted)
+
+
+def read_sample(db: Database, rows: list[int], read: Callable[[int], list[Reply]]) -> list[Reply]:
+    """Returns the items of all rows. Raises InvalidArgument if they take too many bytes or too much time."""
+    known: dict[int, list[Reply]] = {}
+    flat: list[Reply] = []
+    size = 0
+    for row in rows:
+        if row not in known:
+            known[row] = read(row)
+            if len(known) % MAX_PAGE == 0:
+                db.check_time()
+        for item in known[row]:
+            size += len(item) if isinstance(item, bytes) else 0
+            flat.append(item)
+        db.keyspace.check_size(size)
+    return flat
 
 
 def check_cursor(arg: bytes) -> None:
@@ -136,20 +161,34 @@ def check_cursor(arg: bytes) -> None:
         raise Error("ERR invalid cursor")
 
 
-def scan_options(args: list[bytes]) -> tuple[Glob, bool]:
-    """Parses HSCAN, SSCAN or ZSCAN. Returns the pattern, and whether to return values or scores."""
-    pattern, paired = b"*", True
-    rest = iter(args[3:])
-    for arg in rest:
-        option = arg.lower()
-        if option in _SCAN_FLAGS:
-            if args[0].upper().decode() != _SCAN_FLAGS[option]:
-                raise Error(f"ERR {option.upper().decode()} option can only be used in {_SCAN_FLAGS[option]}")
-            paired = False
-            continue
-        value = next(rest, None)
-        if value is not None and option == b"match":
-            pattern = value
-        elif value is None or option != b"count" or integer(value) < 1:
-            raise Error(SYNTAX)
-    return Glob(pattern), paired
+class Scan:
+    """The arguments of HSCAN, SSCAN or ZSCAN, whose cursor has been checked."""
+
+    def __init__(self, db: Database, args: list[bytes]) -> None:
+        self.paired = True
+        """Whether to return values or scores."""
+        pattern, count = b"*", 10
+        rest = iter(args[3:])
+        for arg in rest:
+            option = arg.lower()
+            if option in _SCAN_FLAGS:
+                if args[0].upper().decode() != _SCAN_FLAGS[option]:
+                    only = _SCAN_FLAGS[option]
+                    raise Error(f"ERR {option.upper().decode()} option can only be used in {only}")
+                self.paired = False
+                continue
+            value = next(rest, None)
+            if value is not None and option == b"match":
+                pattern = value
+            elif value is None or option != b"count" or (count := integer(value)) < 1:
+                raise Error(SYNTAX)
+        self.pattern = Glob(pattern)
+        self._cursors, self._key = db.keyspace.cursors, db.key(args[1])
+        self.is_paged = db.collection(args[1]).large is not None
+        self.after = self._cursors.use(self._key, int(args[2])) if self.is_paged else b""
+        """The stored name after which the page begins."""
+        self.count = min(count, members_per_page(db)) if self.is_paged else MAX_ELEMENTS_AT_ONCE
+
+    def reply(self, last: bytes, items: list[bytes]) -> Reply:
+        """`last` is the stored name after which the next page begins; b"" if there is none."""
+        return [str(self._cursors.open(self._key, last) if last else 0).encode(), items]

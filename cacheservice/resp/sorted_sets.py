@@ -7,30 +7,33 @@ from math import isinf, isnan
 from typing import Final
 
 from cacheservice.keys import unescape
-from cacheservice.node.collections.sorted_sets import PackedSortedSet, Scored, ScoreRange, SortedSetView
+from cacheservice.limits import MAX_EDITED_ELEMENTS
+from cacheservice.node.collections.sorted_sets import Scored, ScoreRange, SortedSetView
+from cacheservice.resp import slices
+from cacheservice.resp.combining import COMBINES, Operand, by_size, difference, intersection, store, union
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import ONE_TAG
 from cacheservice.resp.members import (
-    COMBINES,
     NOT_POSITIVE,
     SAMPLES,
     SCANS,
+    Scan,
     at_least,
     cardinality_limit,
-    check_combined,
     check_cursor,
     counted_keys,
     has_flag,
     multi_pop_options,
     random_rows,
+    read_sample,
     rows_between,
     sample_options,
-    scan_options,
     sought,
+    sought_slice,
     storable,
 )
 from cacheservice.resp.protocol import NULL_ARRAY, Error, Pairs, Reply, format_double
-from cacheservice.resp.sets import open_set
+from cacheservice.resp.rows import MEMBERS_AND_SCORES, RANKED_MEMBERS, check_rows, copied_rows, is_long
 from cacheservice.resp.table import FIRST, SYNTAX, command, integer, wrong_arity
 
 _SCORE: Final = re.compile(rb"[-+]?(?:(\d++\.?\d*+|\.\d++)(?:e[-+]?\d++)?|inf|infinity)", re.IGNORECASE)
@@ -70,12 +73,6 @@ def _reply(scored: Scored, with_scores: bool) -> Reply:
     return Pairs(_flat(scored)) if with_scores else [unescape(member) for member in scored[0]]
 
 
-def _store(db: Database, name: bytes, scores: dict[bytes, float]) -> int:
-    db.delete(name)
-    db.edit(name, PackedSortedSet().add(scores)[0])
-    return len(scores)
-
-
 @command("zadd", -4, reads=FIRST, writes=FIRST, differences=_NEGATIVE_ZERO)
 @command("zincrby", 4, reads=FIRST, writes=FIRST, differences=_NEGATIVE_ZERO)
 def zadd(db: Database, args: list[bytes]) -> Reply:
@@ -85,6 +82,8 @@ def zadd(db: Database, args: list[bytes]) -> Reply:
         db.check_counter(args[1])
     scores = [_score(score) for score in pairs[::2]]
     found, members = _open(db, args[1]), [storable(member) for member in pairs[1::2]]
+    done = db.first_slice(args[1], len(members))
+    del members[done:], scores[done:]
     written: dict[bytes, float] = {}
     count = 0
     for member, given, stored in zip(members, scores, found.scores_of(members), strict=True):
@@ -126,7 +125,7 @@ def _check_add(flags: set[bytes], pairs: list[bytes]) -> None:
 
 @command("zrem", -3, reads=FIRST, writes=FIRST)
 def zrem(db: Database, args: list[bytes]) -> Reply:
-    edit, removed = _open(db, args[1]).remove([sought(member) for member in args[2:]])
+    edit, removed = _open(db, args[1]).remove(sought_slice(db, args[1], args[2:]))
     db.edit(args[1], edit)
     return removed
 
@@ -139,7 +138,7 @@ def zcard(db: Database, args: list[bytes]) -> Reply:
 @command("zscore", 3, reads=FIRST)
 @command("zmscore", -3, reads=FIRST)
 def zscore(db: Database, args: list[bytes]) -> Reply:
-    scores = _open(db, args[1]).scores_of([sought(member) for member in args[2:]])
+    scores = _open(db, args[1]).scores_of(sought_slice(db, args[1], args[2:]))
     return scores[0] if args[0].lower() == b"zscore" else scores
 
 
@@ -160,13 +159,17 @@ def zrank(db: Database, args: list[bytes]) -> Reply:
 @command("zscan", -3, reads=FIRST, differences=SCANS)
 def zscan(db: Database, args: list[bytes]) -> Reply:
     check_cursor(args[2])
-    members, scores = _open(db, args[1]).by_rank()
-    pattern, with_scores = scan_options(args if members else [])
+    found = _open(db, args[1])
+    if not found.size:
+        return [b"0", []]
+    scan = Scan(db, args)
+    members, scores = found.page(scan.after, scan.count + 1) if scan.is_paged else found.by_rank()
     flat: list[bytes] = []
-    for member, score in zip(map(unescape, members), scores, strict=True):
-        if pattern.matches(member):
-            flat += [member, format_double(score)] if with_scores else [member]
-    return [b"0", flat]
+    for at in range(min(scan.count, len(members))):
+        member = unescape(members[at])
+        if scan.pattern.matches(member):
+            flat += [member, format_double(scores[at])] if scan.paired else [member]
+    return scan.reply(members[-2] if len(members) > scan.count else b"", flat)
 
 
 @command("zrandmember", -2, reads=FIRST, differences=SAMPLES)
@@ -174,11 +177,10 @@ def zrandmember(db: Database, args: list[bytes]) -> Reply:
     count, with_scores = sample_options(args, b"withscores")
     found = _open(db, args[1])
     rows = random_rows(db, found.size, count)
-    members = {row: found.member_at(row) for row in set(rows)}
-    db.keyspace.check_size(sum([len(members[row]) for row in rows]))
+    flat = read_sample(db, rows, lambda row: _flat(found.by_rank(row, row + 1))[: 2 if with_scores else 1])
     if args[2:]:
-        return _reply(([members[row] for row in rows], [found.score_at(row) for row in rows]), with_scores)
-    return unescape(members[rows[0]]) if rows else None
+        return Pairs(flat) if with_scores else flat
+    return flat[0] if flat else None
 
 
 def _pop(db: Database, name: bytes, lowest: bool, count: int) -> list[Reply]:
@@ -193,7 +195,14 @@ def zpop(db: Database, args: list[bytes]) -> Reply:
     if len(args) > 3:
         raise Error(SYNTAX)
     count = at_least(0, args[2], NOT_POSITIVE) if args[2:] else 1
-    flat = _pop(db, args[1], args[0].lower() == b"zpopmin", count)
+    stored, lowest = db.collection(args[1]), args[0].lower() == b"zpopmin"
+    if count > 1:
+        size = stored.as_sorted_set().size
+        count = min(count, size)
+        if stored.large is not None:
+            start = 0 if lowest else size - count
+            check_rows(db, stored, MEMBERS_AND_SCORES, start, start + count)
+    flat = _pop(db, args[1], lowest, db.first_slice(args[1], count))
     return Pairs(flat) if args[2:] else flat
 
 
@@ -252,6 +261,8 @@ def zcount(db: Database, args: list[bytes]) -> Reply:
 @command("zremrangebylex", 4, reads=FIRST, writes=FIRST)
 def zremrange(db: Database, args: list[bytes]) -> Reply:
     found, start, stop = _select(db, args[1], args[0].lower().removeprefix(b"zremrange"), args[2], args[3])
+    if found.size - (stop - start) >= min(stop - start, MAX_EDITED_ELEMENTS):  # Else the rest is listed anew.
+        stop = start + db.first_slice(args[1], stop - start)
     db.edit(args[1], found.remove_ranks(start, stop)[0])
     return stop - start
 
@@ -285,7 +296,8 @@ class _RangeQuery:
         if self.with_scores and self.by == _BY_LEX:
             raise Error(f"{SYNTAX}, WITHSCORES not supported in combination with BYLEX")
 
-    def read(self, db: Database, name: bytes, first: bytes, last: bytes) -> Scored:
+    def select(self, db: Database, name: bytes, first: bytes, last: bytes) -> tuple[SortedSetView, int, int]:
+        """Opens the sorted set, and returns the ranks [start, stop) in the direction of the query."""
         if self.by and self.reverse:
             found, low, high = _select(db, name, self.by, last, first)
             start, stop = found.size - high, found.size - low
@@ -294,7 +306,7 @@ class _RangeQuery:
         if self.by:
             start = stop if self.offset < 0 else min(stop, start + self.offset)
             stop = stop if self.limit < 0 else min(stop, start + self.limit)
-        return found.by_rank(start, stop, descending=self.reverse)
+        return found, start, stop
 
 
 @command("zrange", -4, reads=FIRST)
@@ -305,29 +317,32 @@ class _RangeQuery:
 @command("zrevrangebylex", -4, reads=FIRST)
 def zrange(db: Database, args: list[bytes]) -> Reply:
     query = _RangeQuery(args[0].lower(), args[4:])
-    return _reply(query.read(db, args[1], args[2], args[3]), query.with_scores)
+    found, start, stop = query.select(db, args[1], args[2], args[3])
+    if stop - start > slices.SLICE_ELEMENTS and is_long(db, stored := db.collection(args[1]), stop - start):
+        if query.reverse:
+            start, stop = found.size - stop, found.size - start
+        columns = MEMBERS_AND_SCORES if query.with_scores else RANKED_MEMBERS
+        return copied_rows(db, stored, columns, start, stop, query.reverse)
+    return _reply(found.by_rank(start, stop, descending=query.reverse), query.with_scores)
 
 
 @command("zrangestore", -5, reads=slice(2, 3), writes=FIRST, differences=ONE_TAG)
 def zrangestore(db: Database, args: list[bytes]) -> Reply:
-    members, scores = _RangeQuery(args[0].lower(), args[5:]).read(db, args[2], args[3], args[4])
-    return _store(db, args[1], dict(zip(members, scores, strict=True)))
+    query = _RangeQuery(args[0].lower(), args[5:])
+    found, start, stop = query.select(db, args[2], args[3], args[4])
+    db.check_time()
+    members, scores = found.by_rank(start, stop, descending=query.reverse)
+    return store(db, args[1], dict(zip(members, scores, strict=True)), True)
 
 
-def _inputs(db: Database, name: bytes, args: list[bytes]) -> list[dict[bytes, float]]:
-    """Reads the `counted_keys` of command `name`. The members of a plain set have the score 1."""
+def _inputs(db: Database, name: bytes, args: list[bytes]) -> list[Operand]:
+    """Opens the `counted_keys` of command `name`."""
     if integer(args[1]) < 1:
         raise Error(f"ERR at least 1 input key is needed for '{name.decode()}' command")
     keys = counted_keys(args)
     if not keys:
         raise Error(SYNTAX)
-    check_combined(db, keys)
-    return [
-        dict.fromkeys(open_set(db, key).page(), 1.0)
-        if db.kind(key) == "set"
-        else dict(zip(*_open(db, key).by_rank(), strict=True))
-        for key in keys
-    ]
+    return [Operand(db, key, True) for key in keys]
 
 
 def _combined(db: Database, name: bytes, args: list[bytes]) -> tuple[dict[bytes, float], bool]:
@@ -354,19 +369,21 @@ def _combined(db: Database, name: bytes, args: list[bytes]) -> tuple[dict[bytes,
         else:
             raise Error(SYNTAX)
     if is_difference:
-        others = {member for scores in inputs[1:] for member in scores}
-        return {member: score for member, score in inputs[0].items() if member not in others}, with_scores
-    return _aggregated(inputs, weights, aggregate, name.startswith(b"zunion")), with_scores
+        return difference(db, inputs), with_scores
+    is_union = name.startswith(b"zunion")
+    scores = union(db, inputs) if is_union else intersection(db, inputs)
+    weighted = [(scores[index], weights[index]) for index in by_size(inputs)]
+    return _aggregated(db, weighted, aggregate, is_union), with_scores
 
 
 def _aggregated(
-    inputs: list[dict[bytes, float]], weights: list[float], aggregate: bytes, is_union: bool
+    db: Database, weighted: list[tuple[dict[bytes, float], float]], aggregate: bytes, is_union: bool
 ) -> dict[bytes, float]:
     """Combines scores as Redis does: the smallest input first, which decides the rounding; NaN becomes 0."""
     totals: dict[bytes, float] = {}
-    for _, index in sorted([(len(scores), index) for index, scores in enumerate(inputs)]):
-        for member, score in inputs[index].items():
-            total, new = totals.get(member), score * weights[index]
+    for scores, weight in weighted:
+        for member, score in scores.items():
+            total, new = totals.get(member), score * weight
             if is_union and isnan(new):
                 new = 0.0
             if total is not None:
@@ -375,11 +392,8 @@ def _aggregated(
                 elif not (new < total if aggregate == b"min" else new > total):
                     new = total
             totals[member] = 0.0 if isnan(new) else new
-    return totals if is_union else {member: totals[member] for member in _common(inputs)}
-
-
-def _common(inputs: list[dict[bytes, float]]) -> set[bytes]:
-    return set(inputs[0]).intersection(*inputs[1:])
+        db.check_time()
+    return totals
 
 
 @command("zunion", -3, reads=counted_keys, differences=COMBINES)
@@ -388,6 +402,7 @@ def _common(inputs: list[dict[bytes, float]]) -> set[bytes]:
 def combine(db: Database, args: list[bytes]) -> Reply:
     scores, with_scores = _combined(db, args[0].lower(), args)
     rows = sorted([(score, member) for member, score in scores.items()])
+    db.check_time()
     return _reply(([member for _, member in rows], [row[0] for row in rows]), with_scores)
 
 
@@ -399,10 +414,11 @@ def _stored_inputs(args: list[bytes]) -> list[bytes]:
 @command("zinterstore", -4, reads=_stored_inputs, writes=FIRST, differences=COMBINES)
 @command("zdiffstore", -4, reads=_stored_inputs, writes=FIRST, differences=COMBINES)
 def combine_and_store(db: Database, args: list[bytes]) -> Reply:
-    return _store(db, args[1], _combined(db, args[0].lower(), args[1:])[0])
+    return store(db, args[1], _combined(db, args[0].lower(), args[1:])[0], True)
 
 
 @command("zintercard", -3, reads=counted_keys, differences=COMBINES)
 def zintercard(db: Database, args: list[bytes]) -> Reply:
     inputs = _inputs(db, args[0].lower(), args)
-    return min(cardinality_limit(args[2 + len(inputs) :]), len(_common(inputs)))
+    limit = cardinality_limit(args[2 + len(inputs) :])
+    return min(limit, len(intersection(db, inputs, limit)[0]))

@@ -20,7 +20,7 @@ SYNTAX: Final = "ERR syntax error"
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 MAX_INTEGER: Final = 2**63 - 1
 MAX_ARGUMENTS: Final = 120_000
-"""Enough to fill the largest set at once. A command cannot be interrupted, so this bounds its time."""
+"""A command's arguments are checked without a pause, so this bounds that time."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SHOWN_BYTES: Final = 128
 

@@ -54,7 +54,7 @@ class Request:
             return states + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]
         if len(self.commands) > 1 or self.watched:
             return self._run_multi(keyspace)
-        database = Database(keyspace, self.database, self.version)
+        database = Database(keyspace, self.database, self.version, is_alone=True)
         reply = encode(database.call(self.commands[0]), self.version)
         keyspace.check_size(len(reply))
         return [reply, *database.messages]
@@ -82,7 +82,7 @@ def build(
 
     Its response has each command's reply, encoded in RESP `version`, and then `Database.messages`. It is
     empty if a `watched` key no longer has its `Keyspace.watch_state`. Without commands, it has these states,
-    and then each key's `Keyspace.next_expiry_ms`.
+    and then each key's `Keyspace.next_expiry_ms`. A reply may begin with `slices.UNFINISHED`.
     """
     request = Request(commands, version, database, watched or {})
     reads: dict[str, None] = dict.fromkeys(watched) if watched else {}

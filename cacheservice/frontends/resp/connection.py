@@ -23,13 +23,14 @@ from cacheservice.frontends.resp.batches import (
 )
 from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
 from cacheservice.frontends.resp.errors import LOADING, NO_AUTH, error_reply, outcome_of
-from cacheservice.frontends.resp.execution import run_command
+from cacheservice.frontends.resp.long_commands import finish_window, run_to_end
 from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Error, Parser, ProtocolError, Reply, encode
+from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS, lookup
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
@@ -167,7 +168,14 @@ class Connection(Client):
         if local is not None:
             return local.run(self, args)
         lookup(args)  # An unknown command needs no task.
-        return run_command(self, args)
+        return run_to_end(self, args)
+
+    def send_part(self, data: bytes) -> None:
+        """Sends the next bytes of the reply to the command in progress."""
+        if not self.is_closed:
+            self._replies.append(data)
+            self._send_replies()
+            self.regulate()
 
     def push(self, message: Reply) -> None:
         """Sends a message after the replies of all commands that have begun. Drops a client that lags."""
@@ -351,7 +359,9 @@ class Connection(Client):
         requests, replies = window.requests, window.take_replies()
         self._window, self.is_busy = window if window.requests else None, False
         try:
-            if self.port.revise_misses is None or self.is_closed:
+            if any_unfinished(replies):
+                self._reply(finish_window(self, requests, replies))
+            elif self.port.revise_misses is None or self.is_closed:
                 self._replies.extend(replies)
             else:
                 self._reply(self.port.revise_misses(self, requests, replies))

@@ -16,6 +16,7 @@ from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.database import key_of
 from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces, has_tags
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply, encode
+from cacheservice.resp.slices import indivisible
 from cacheservice.resp.splitting import PART_BYTES, Split, may_split
 from cacheservice.resp.transaction import CrossSlot, build
 from cacheservice.rpc.server import ConnectionBudget, no_room
@@ -36,7 +37,7 @@ class Session(Protocol):
 
 
 async def run_command(session: Session, args: list[bytes]) -> Reply:
-    """Executes one command of the table. Raises Error or CacheServiceError."""
+    """Executes one command of the table, which may remain unfinished. Raises Error or CacheServiceError."""
     try:
         return (await run_commands(session, [args]))[0]
     except CrossSlot:
@@ -102,7 +103,7 @@ async def _run_split(session: Session, split: Split) -> list[Reply]:
         for left in range(split.part_count, 0, -MAX_WINDOW_KEYS):
             await session.turns.call(_add_parts, split, min(left, MAX_WINDOW_KEYS))
         outcomes = await _execute(
-            session, (build(group, session.version, session.database) for group in split.groups)
+            session, (build(indivisible(group), session.version, session.database) for group in split.groups)
         )
     finally:
         session.budget.free(size)

@@ -24,6 +24,7 @@ MAX_RUNS = 8
 
 _SHARED = b"scripts"
 """A hash of sources by digest, in the first database that clients cannot select."""
+_MAX_SHARED_BYTES = 1024 * 1024
 _DIGEST_BYTES = 40
 
 
@@ -61,7 +62,8 @@ async def load(conn: Connection, args: list[bytes]) -> Reply:
     check_syntax(args[2])
     digest = _remember(conn, args[2])
     store = [b"hset", _SHARED, digest, args[2]]
-    if (await _on_shared(conn, store)).startswith(b"-"):  # The hash has reached max_collection_bytes.
+    usage = await _on_shared(conn, store, [b"memory", b"usage", _SHARED])
+    if usage.startswith(b":") and int(usage[1:]) > _MAX_SHARED_BYTES:
         await _on_shared(conn, [b"del", _SHARED], store)
     return digest
 

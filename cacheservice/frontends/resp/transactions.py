@@ -10,6 +10,7 @@ from typing import Final
 
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import reply_to, run_commands, versions_of
+from cacheservice.frontends.resp.long_commands import finish_array
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, command, find_local
 from cacheservice.frontends.resp.scripts import with_source
 from cacheservice.limits import MAX_BATCH
@@ -25,6 +26,7 @@ from cacheservice.resp.protocol import (
     encode,
 )
 from cacheservice.resp.scripting import SCRIPT_COMMANDS
+from cacheservice.resp.slices import indivisible
 from cacheservice.resp.splitting import may_split
 from cacheservice.resp.table import lookup
 from cacheservice.resp.transaction import build
@@ -126,7 +128,7 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
     replies: list[Reply] = []
     room = connection.gateway.max_message_bytes
     for stage, part in zip(stages, parts, strict=True):
-        committed = await run_commands(connection, part, watched) if part else []
+        committed = await run_commands(connection, indivisible(part), watched) if part else []
         if part and not committed:
             return NULL_ARRAY
         remaining = iter(committed)
@@ -135,7 +137,7 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
             encoded = encode(reply, connection.version)
             room -= len(encoded)
             replies.append(Encoded(encoded) if room >= 0 else _OMITTED)
-    return replies
+    return finish_array(connection, replies)
 
 
 def _check_stages(connection: Connection, parts: list[list[list[bytes]]], watched: dict[str, int]) -> None:

@@ -99,6 +99,14 @@ class HashView:
         """
         raise NotImplementedError
 
+    def candidates(self) -> int:
+        """Returns the number of places from which to draw fields at random. Each field has one of them."""
+        return self.rows
+
+    def candidate(self, place: int) -> list[tuple[bytes, ExpiringValue]]:
+        """Returns the field in one of these places, unless it has expired. O(log n)."""
+        return self.items(place, place + 1)
+
     def set(
         self, fields: Mapping[bytes, ExpiringValue], *, if_absent: bool = False
     ) -> tuple[Edit | None, int]:
@@ -308,6 +316,16 @@ class LargeHash(HashView):
         stop = min(start + limit, rank_at(tree, offset_of(tree, start) + max_bytes))
         fields, values = decode_rows(rows_between(tree, start, stop))
         return self._alive(fields, values), fields[-1] if stop < self.rows else b""
+
+    def candidates(self) -> int:
+        return self.size if self._large.order.count == self.rows else self.rows
+
+    def candidate(self, place: int) -> list[tuple[bytes, ExpiringValue]]:
+        if self._large.order.count < self.rows:
+            return self.items(place, place + 1)
+        rank = self._expired + place
+        key = decode_rows(rows_between(self._large.order, rank, rank + 1))[0][0]
+        return list(self.get([key[TIME_BYTES:]]).items())
 
     def _alive(self, fields: list[bytes], values: list[bytes]) -> list[tuple[bytes, ExpiringValue]]:
         return [

@@ -11,7 +11,7 @@ from cacheservice.node.collections.edit import Cut, Edit, alters, as_splices, ed
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, LIST, check_kind, parse_header
 from cacheservice.node.collections.large import Large, check_edited, read_rows
 from cacheservice.node.collections.strings import PackedStrings
-from cacheservice.node.collections.tree import encode_row, offset_of, rank_at
+from cacheservice.node.collections.tree import decode_rows, encode_row, offset_of, rank_at, rows_between
 
 
 class ListView:
@@ -46,6 +46,10 @@ class ListView:
         """
         first, last, _ = slice(start, stop).indices(self.size)
         return self._slice(first, max(first, last))
+
+    def positions(self, element: bytes, start: int, stop: int) -> list[int]:
+        """Returns where an element occurs from `start` to before `stop`. O(stop - start)."""
+        return [start + at for at, stored in enumerate(self._slice(start, stop)) if stored == element]
 
     def push_back(self, elements: Sequence[bytes], *, keep: int = 0) -> Edit | None:
         """Adds these elements at the end.
@@ -119,6 +123,12 @@ class LargeList(ListView):
         if backwards:
             return max(min(1, start), start - rank_at(tree, offset_of(tree, start) - max_bytes))
         return rank_at(tree, offset_of(tree, start) + max(1, max_bytes)) - start
+
+    def positions(self, element: bytes, start: int, stop: int) -> list[int]:
+        rows = rows_between(self._large.rows, start, stop)
+        if encode_row(b"", element) not in rows:
+            return []
+        return [start + at for at, stored in enumerate(decode_rows(rows)[1]) if stored == element]
 
     def _slice(self, start: int, stop: int) -> list[bytes]:
         return read_rows(self._large.rows, start, stop, self._max_bytes)[1]

@@ -144,11 +144,6 @@ def union(sets: Iterable[SetView]) -> list[bytes]:
     return sorted(set().union(*[stored.page() for stored in sets]))
 
 
-def difference(sets: list[SetView]) -> list[bytes]:
-    """Returns the members of the first set that no other has, ascending. Costs as much as `union`."""
-    return sorted(set(sets[0].page()).difference(*[stored.page() for stored in sets[1:]]))
-
-
 def intersection(sets: Collection[SetView]) -> list[bytes]:
     """Returns the members common to one or more sets, ascending by their bytes.
 

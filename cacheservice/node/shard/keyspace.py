@@ -70,6 +70,7 @@ class Keyspace:
         self.now = clock.now_ms()
         self.wall_ms = clock.wall_ms()
         self.random: Random = shard.random
+        self.cursors = shard.cursors
         self.max_value_bytes = shard.max_value_bytes
         self.max_bytes = shard.max_response_bytes
         """Maximum size of the transaction's response and writes together."""

@@ -17,6 +17,7 @@ from cacheservice.node.shard.absences import Absences
 from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.completions import Completions
 from cacheservice.node.shard.compression import Compression
+from cacheservice.node.shard.cursors import Cursors
 from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.shard.leases import Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
@@ -79,6 +80,7 @@ class Shard:
         self.completions = Completions(clock.now_ms(), self.budgets)
         self.unconfirmed = Unconfirmed(node_id, self.stored_bytes)
         self.backlog = Backlog()
+        self.cursors = Cursors(self.budgets)
         self.staging = Staging(store, clock)
         self.changes = ChangeFeed()
         self.disk = Disk(node_id, namespaces, self.report_evictions)

@@ -1,13 +1,15 @@
 """Random Redis commands, valid or not, whose replies do not depend on when they run.
 
 In a template, `a|b` is a choice, `[a b]` is optional, `(a b)` occurs one to three times, and `#(a b)` is
-preceded by that number. A word in lower case stands for one of its VALUES. `;` separates commands.
+preceded by that number. `<a b>` occurs 60 times. A word in lower case stands for one of its VALUES, and
+`long` for the next of 50 members that together make a collection large. `;` separates commands.
 The values avoid the differences that docs/reference/redis-commands.md lists.
 """
 
 from __future__ import annotations
 
 import re
+from itertools import cycle
 from random import Random
 
 TIME_STEP_SECONDS = 10_000
@@ -24,8 +26,23 @@ WRITES = [
     "ZADD zset (score member)",
     "ZADD lex (0 member)",
 ]
+GROWTH = [
+    "HSET hash <long value>",
+    "LPUSH|RPUSH list <long|long|long|long|long|long|long|long|long|member>",
+    "SADD set <long>",
+    "ZADD zset [NX|GT|CH] <count long>",
+    "ZADD lex <0 long>",
+]
+"""These make a collection large, and many other commands small again."""
 ANY_OWNERS = [
     *WRITES,
+    *GROWTH,
+    "HDEL|HMGET hash <long>",
+    "HGETDEL|HTTL hash FIELDS 60 <long>",
+    "HEXPIRE hash seconds FIELDS 60 <long>",
+    "LREM list integer long",
+    "SREM|SMISMEMBER set <long>",
+    "ZREM|ZMSCORE zset|lex <long>",
     f"SET string value [NX|XX] [IFEQ value] [GET] [KEEPTTL] {_EXPIRY}",
     "GET|GETDEL|STRLEN|INCR|DECR string",
     "SETNX|GETSET|APPEND|DELIFEQ|INCRBY|DECRBY string value",
@@ -129,9 +146,10 @@ READS = {
     "zset": "ZRANGE %b 0 -1 WITHSCORES",
 }
 """For each type of key, the command that reads all of it."""
+_LONG_MEMBERS = [(b"%d" % number).ljust(1_000, b"x") for number in range(50)]
 _SUFFIXES = [b"", b"\xff"]
 _SPECIAL_KEYS = ("lex", "floats", "popped")
-_TOKEN = re.compile(r"\[(.*?)\]|(#?)\((.*?)\)|(\S+)")
+_TOKEN = re.compile(r"\[(.*?)\]|(#?)\((.*?)\)|<(.*?)>|(\S+)")
 
 Args = list[bytes]
 
@@ -143,7 +161,8 @@ class RandomCommands:
         self._tag = tag
         self._now = now
         self._steps = iter(self._random.sample(range(1, 30_000), 2_000))
-        self._templates = WRITES * 3 + ANY_OWNERS + (ONE_OWNER if tag else [])
+        self._long = cycle(_LONG_MEMBERS)
+        self._templates = WRITES * 3 + GROWTH + ANY_OWNERS + (ONE_OWNER if tag else [])
 
     def sequence(self, length: int) -> list[Args]:
         """Returns at least `length` commands, and then those that read every key."""
@@ -184,9 +203,11 @@ class RandomCommands:
 
     def _expand(self, template: str) -> Args:
         random, args = self._random, Args()
-        for optional, counted, repeated, word in _TOKEN.findall(template):
+        for optional, counted, repeated, many, word in _TOKEN.findall(template):
             if word:
                 args.append(self._word(random.choice(word.split("|"))))
+            elif many:
+                args += self._expand(f"{many} " * 60)
             elif repeated:
                 count = random.randint(1, 3)
                 args += [b"%d" % random.choice([count] * 30 + [0, -1, 99])] if counted else []
@@ -199,6 +220,8 @@ class RandomCommands:
         random = self._random
         if word in VALUES:
             return random.choice(VALUES[word])
+        if word == "long":
+            return next(self._long)
         if word in _SPECIAL_KEYS:
             return self._tag + word.encode()
         if word == "key" or word in READS:

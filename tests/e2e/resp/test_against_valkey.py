@@ -5,10 +5,12 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Iterator
+from threading import Thread
 from typing import BinaryIO, NamedTuple
 
 import pytest
 
+from cacheservice.resp import slices
 from cacheservice.resp.protocol import encode
 from cacheservice.resp.table import COMMANDS
 from cacheservice.testing import LocalCluster
@@ -64,7 +66,8 @@ def normalised(args: Args, frame: Frame, now: int) -> Frame:
 
 def replies(port: int, version: int, commands: list[Args], now: int) -> list[Frame]:
     with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile("rb") as stream:
-        connection.sendall(b"HELLO %d\r\n" % version + b"".join(encode(args, 2) for args in commands))
+        data = b"HELLO %d\r\n" % version + b"".join(encode(args, 2) for args in commands)
+        Thread(target=connection.sendall, args=[data]).start()  # It may exceed the buffers of both sides.
         read_frame(stream)
         frames: list[Frame] = []
         queued: list[Args] = []
@@ -83,6 +86,8 @@ def replies(port: int, version: int, commands: list[Args], now: int) -> list[Fra
 @pytest.fixture(scope="module")
 def valkey(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisProcess]:
     server = RedisProcess(tmp_path_factory.mktemp("valkey"), "valkey-server")
+    # As a skip list, a sorted set answers differently: see LIMIT in docs/reference/redis-commands.md.
+    replies(server.port, 2, [[b"CONFIG", b"SET", b"zset-max-listpack-value", b"1024"]], 0)
     yield server
     server.stop()
 
@@ -96,8 +101,11 @@ def ports() -> Iterator[list[int]]:
 
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("tag", [b"{tag}", b""], ids=["one owner", "several owners"])
-def test_replies_are_the_same(valkey: RedisProcess, ports: list[int], version: int, tag: bytes) -> None:
+def test_replies_are_the_same(
+    valkey: RedisProcess, ports: list[int], version: int, tag: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for number in range(SEQUENCES):
+        monkeypatch.setattr(slices, "SLICE_ELEMENTS", 1_000 if number % 4 == 0 else 9)
         seed, now = 2 * number + version, int(time.time())
         start = [[b"SELECT", b"%d" % (number % 2)], [b"FLUSHDB"]]
         commands = start + RandomCommands(seed, tag, now).sequence(300)

@@ -15,8 +15,11 @@ from cacheservice.node.operations import Change, TransactionResult
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.transactions import execute
+from cacheservice.resp import database, slices
+from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
 from cacheservice.resp.transaction import build
 from cacheservice.store import Store, value_start
+from tests.unit.node.collections.tiny import tiny_sizes
 
 MAX_BYTES = 2**22
 NAMES = " ".join(map(str, range(1_000, 1_400)))
@@ -38,7 +41,11 @@ class Node:
         )
         assert isinstance(result, TransactionResult)
         reader = hiredis.Reader()
-        reader.feed(result.response[0])
+        data = result.response[0]
+        if data.startswith(ROWS_FOLLOW):
+            rows = CopiedRows(data)
+            data = rows.first_line + b"".join(map(rows.encoded, rows.runs))
+        reader.feed(data)
         reply = reader.gets()
         return str(reply) if isinstance(reply, hiredis.ReplyError) else reply
 
@@ -99,7 +106,7 @@ def test_random_members_repeat_only_with_a_negative_count(run: Node, fill: str, 
     run(fill)
     assert sorted(run(f"{sample} k 9")) == [b"a", b"b", b"c"]
     assert {run(f"{sample} k") for _ in range(30)} == set(run(f"{sample} k -50")) == {b"a", b"b", b"c"}
-    assert "at least -100000" in run(f"{sample} k -100001")
+    assert "at least -250000" in run(f"{sample} k -250001")
 
 
 def test_spop_removes_the_members_that_it_returns(run: Node) -> None:
@@ -118,8 +125,58 @@ def test_repeated_arguments_cannot_multiply_replies_or_work(run: Node) -> None:
     run(f"SADD s {NAMES}")
     assert "max_message_bytes" in run("HMGET h" + " a" * 50)
     assert "max_message_bytes" in run("HRANDFIELD h -50 WITHVALUES")
-    assert "at most 200000" in run("SUNION" + " s" * 1_001)
-    assert "at most 200000" in run("ZINTER 1001" + " s" * 1_001)
+    assert "more than 250,000" in run("SUNION" + " s" * 1_001)
+    assert "more than 250,000" in run("ZUNION 1001" + " s" * 1_001)
+
+
+@pytest.mark.parametrize("persistent", [[], [b"p", b"q"]])
+def test_samples_of_a_large_hash_skip_expired_fields(run: Node, persistent: list[bytes]) -> None:
+    with tiny_sizes():
+        run(f"HSETEX k PX 10 FIELDS 200 {NAMES}")
+        run("HSETEX k PX 20 FIELDS 2 a 1 b 2")
+        for field in persistent:
+            run(f"HSET k {field.decode()} 1")
+        run.clock.advance(10)
+        alive = [b"a", b"b", *persistent]
+        assert sorted(run("HRANDFIELD k 9")) == sorted(set(run("HRANDFIELD k -99"))) == alive
+
+
+def test_a_long_reply_lacks_expired_fields(run: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    with tiny_sizes():
+        run(f"HSETEX k PX 10 FIELDS 200 {NAMES}")
+        run("HSETEX k PX 11 FIELDS 1 a 1")
+        run("HSET k b 2")
+        run.clock.advance(10)
+        monkeypatch.setattr(slices, "SLICE_ELEMENTS", 7)
+        assert (run("HGETALL k"), run("HVALS k")) == ({b"a": b"1", b"b": b"2"}, [b"1", b"2"])
+
+
+def test_an_intersection_reads_only_its_smallest_key(run: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    with tiny_sizes():
+        run(f"SADD {{k}}large {NAMES}")
+        run("SADD {k}small 1000 1399 x")
+        monkeypatch.setattr(run.shard, "max_response_bytes", 2_000)
+        assert sorted(run("SINTER {k}large {k}small")) == [b"1000", b"1399"]
+        assert list(run("SDIFF {k}small {k}large")) == [b"x"]
+        assert run("ZINTER 2 {k}large {k}small WITHSCORES") == [[b"1000", 2], [b"1399", 2]]
+        assert run("SINTERCARD 2 {k}large {k}large LIMIT 5") == 5
+        for command in ["SUNION {k}large {k}small", "SDIFF {k}large {k}small", "SMEMBERS {k}large"]:
+            assert "SSCAN" in run(command)
+
+
+def test_a_combination_may_be_large(run: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(database, "CPU_SECONDS", 1_000.0)
+    run("SADD {k}s " + " ".join(map(str, range(10_001))))
+    assert run("SUNIONSTORE {k}t {k}s") == run("ZUNIONSTORE {k}z 1 {k}s WEIGHTS -2") == 10_001
+    assert (run("SISMEMBER {k}t 77"), run("ZSCORE {k}z 77"), run("ZRANK {k}z 10")) == (1, -2, 2)
+
+
+def test_searches_of_a_long_list_cross_its_chunks(run: Node) -> None:
+    run("RPUSH k " + " ".join(str(number % 5_000) for number in range(15_000)))
+    assert run("LPOS k 4321 COUNT 0") == [4_321, 9_321, 14_321]
+    assert run("LPOS k 4321 RANK -2 COUNT 5 MAXLEN 10000") == [9_321]
+    assert (run("LREM k -2 7"), run("LPOS k 7 COUNT 0")) == (2, [7])
+    assert (run("LINSERT k AFTER 4999 new"), run("LPOS k new")) == (14_999, 5_000)
 
 
 @pytest.mark.parametrize(

@@ -160,6 +160,13 @@ async def test_a_loaded_script_runs_at_any_node_and_in_multi() -> None:
         assert (await first(call)).startswith("NOSCRIPT")
 
 
+async def test_the_cluster_keeps_a_bounded_amount_of_loaded_scripts() -> None:
+    async with redis_cluster(2, redis_scripts=True) as cluster:
+        first, second = await cluster.connect("n1"), await cluster.connect("n2")
+        digests = [await first(["SCRIPT", "LOAD", f"return {n}".ljust(250_000)]) for n in range(5)]
+        assert await second(["SCRIPT", "EXISTS", *digests]) == [0, 0, 0, 0, 1]
+
+
 async def test_a_node_without_the_setting_runs_no_script() -> None:
     async with redis_cluster() as cluster:
         await cluster.add("n2", redis_scripts=True)

@@ -68,8 +68,8 @@ async def test_a_command_on_many_hash_tags_needs_memory(cluster: RedisCluster, r
 
 
 async def test_restore_counts_the_members_before_it_reads_them(redis: RedisClient) -> None:
-    payload = b"cacheservice1\0" + HEADER.pack(SET, ENCODING_VERSION, 0, 200_000) + bytes(200_004)
-    assert "100000" in (await redis(["RESTORE", "a", "0", payload])).replace(",", "")
+    payload = b"cacheservice1\0" + HEADER.pack(SET, ENCODING_VERSION, 0, 300_000) + bytes(300_004)
+    assert "250000" in (await redis(["RESTORE", "a", "0", payload])).replace(",", "")
 
 
 async def test_restore_refuses_an_expiry_beyond_int64(redis: RedisClient) -> None:

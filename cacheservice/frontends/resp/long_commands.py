@@ -1,0 +1,130 @@
+"""Finishes the commands that their primary has left unfinished, over many turns of the event loop.
+
+It encodes long replies (resp/rows.py), and runs the later slices of long commands (resp/slices.py).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Protocol
+
+from cacheservice.errors import CacheServiceError
+from cacheservice.frontends.resp.errors import error_reply
+from cacheservice.frontends.resp.execution import Session, run_command
+from cacheservice.frontends.resp.requests import Request
+from cacheservice.resp.protocol import Encoded, Error, Reply, encode
+from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
+from cacheservice.resp.slices import IN_PROGRESS, UNFINISHED, Remainder, split_progress
+from cacheservice.resp.table import lookup, names_in
+
+
+class Receiver(Session, Protocol):
+    """The part of `Connection` that this module needs."""
+
+    is_closed: bool
+
+    def send_part(self, data: bytes) -> None: ...
+
+    def abort(self) -> None: ...
+
+
+async def run_to_end(connection: Receiver, args: list[bytes]) -> Reply:
+    """Executes one command of the table. Returns or raises as a `Handler` does."""
+    reply = await run_command(connection, args)
+    if isinstance(reply, Encoded) and reply.data.startswith(UNFINISHED):
+        return _Sender(connection, [reply.data], [args]).send()
+    return reply
+
+
+def finish_window(connection: Receiver, requests: list[Request], replies: list[bytes]) -> Reply:
+    """Returns a coroutine that sends the replies of the first requests."""
+    commands = [each.transaction.request.commands[0] if each.transaction else [] for each in requests]
+    return _Sender(connection, replies, commands).send()
+
+
+def finish_array(connection: Receiver, replies: list[Reply]) -> Reply:
+    """Returns the reply of EXEC, or a coroutine that sends it."""
+    if not any(isinstance(each, Encoded) and each.data.startswith(UNFINISHED) for each in replies):
+        return replies
+    parts = [b"*%d\r\n" % len(replies), *[encode(each, connection.version) for each in replies]]
+    return _Sender(connection, parts, ()).send()
+
+
+class _Sender:
+    """Sends replies in their order. What is not sent yet is charged to the connection from the start."""
+
+    def __init__(self, connection: Receiver, replies: list[bytes], commands: Sequence[list[bytes]]) -> None:
+        self._connection = connection
+        self._parts = deque(
+            (
+                CopiedRows(reply) if reply.startswith(ROWS_FOLLOW) else reply,
+                commands[at] if reply.startswith(IN_PROGRESS) else [],
+            )
+            for at, reply in enumerate(replies)
+        )
+        self._held = 0
+        self._hold(sum(map(len, replies)) + sum(len(arg) for _, args in self._parts for arg in args))
+
+    async def send(self) -> Reply:
+        try:
+            while self._parts:
+                reply, args = self._parts.popleft()
+                if isinstance(reply, CopiedRows):
+                    await self._send_rows(reply)
+                else:
+                    self._send(await self._run_slices(args, reply) if args else reply, len(reply))
+        except BaseException:
+            self._connection.abort()  # An error in the middle of a reply would be taken for an element.
+            raise
+        finally:
+            self._connection.budget.free(self._held)
+        return Encoded(b"")
+
+    def _hold(self, size: int) -> None:
+        self._held += size
+        self._connection.budget.hold(size)
+
+    def _send(self, data: bytes, freed: int) -> None:
+        self._held -= freed
+        self._connection.budget.free(freed)
+        self._connection.send_part(data)
+
+    async def _send_rows(self, rows: CopiedRows) -> None:
+        self._send(rows.first_line, 0)
+        while rows.runs and not self._connection.is_closed:
+            run = rows.runs.popleft()
+            self._send(await self._connection.turns.call(rows.encoded, run), len(run))
+
+    async def _run_slices(self, args: list[bytes], first: bytes) -> bytes:
+        """Returns the reply of the whole command. A write goes on even if the client has left."""
+        connection, held = self._connection, self._held
+        reply, done, total = split_progress(first)
+        remainder, replies = Remainder(args, total), [reply]
+        only_reads, max_bytes = not names_in(args, lookup(args).writes), connection.gateway.max_message_bytes
+        try:
+            while (following := remainder.after(done)) is not None:
+                outcome = encode(await run_command(connection, following), connection.version)
+                reply, done, _ = split_progress(outcome)
+                if reply.startswith(b"-"):
+                    return reply
+                replies.append(reply)
+                self._hold(len(reply))
+                if only_reads and self._held - held > max_bytes:
+                    raise Error(f"ERR a reply must be at most {max_bytes} bytes (max_message_bytes)")
+        except (Error, CacheServiceError) as error:
+            return encode(error_reply(error), connection.version)
+        finally:
+            connection.budget.free(self._held - held)
+            self._held = held
+        return _joined(replies)
+
+
+def _joined(replies: list[bytes]) -> bytes:
+    """Adds up encoded numbers, or concatenates encoded arrays or sets."""
+    marker = replies[0][:1]
+    if marker == b"+":
+        return replies[0]
+    parts = [reply.partition(b"\r\n") for reply in replies]
+    count = sum(int(line[1:]) for line, _, _ in parts)
+    return b"".join([b"%b%d\r\n" % (marker, count), *[items for _, _, items in parts]])
