@@ -17,6 +17,8 @@ MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
 MAX_MEMBER_BYTES: Final = 1024
 """Maximum size of a member of a set, and of a field of a hash."""
+MAX_PAGE_BYTES: Final = 2 * 1024 * 1024
+"""Maximum size of a page of a collection, unless it has a single element."""
 MAX_POP_BYTES: Final = 1024 * 1024
 """Maximum size of the elements that one pop returns, unless it is a single one."""
 POP_HEADROOM_BYTES: Final = 512 * 1024
@@ -25,6 +27,8 @@ DEFAULT_POP_BYTES: Final = 4 * 1024 * 1024 - POP_HEADROOM_BYTES
 """Default `max_bytes` of a pop: gRPC's default receive limit, less room for the rest of a batch."""
 MAX_ELEMENTS_AT_ONCE: Final = 250_000
 """Maximum number of a collection's elements that one operation reads, or builds a new collection from."""
+MAX_WHOLE_READ: Final = 100_000
+"""The same for a read through gRPC, whose response takes longer to build."""
 MAX_EDITED_ELEMENTS: Final = MAX_BATCH
 """Maximum number of scattered elements that one operation changes in a large collection."""
 MAX_EXPORT_PARTITIONS: Final = 4_096

@@ -46,6 +46,7 @@ from cacheservice.node.shard.response_size import (
     end_of_part,
     fit_results,
     is_pop,
+    limit_pops,
     response_limit,
     result_bytes,
     too_large,
@@ -98,15 +99,18 @@ class Forwarder:
         next write. If a retry succeeds, its completion record stops them.
         """
         # The size of a pop is unknown until its owner has removed the elements. So the operations go out in
-        # parts, each with as many pops as would fit into the response if they emptied the largest lists.
+        # parts. The first has one pop, which may take an element of any size. Each other part has as many
+        # pops as fit into the rest of the response, and limits them to MAX_POP_BYTES.
         results: list[Result] = []
         room = response_limit(operations, self._shard.max_response_bytes) - ROW_BYTES * len(operations)
         while (start := len(results)) < len(operations):
-            max_pops = max(0 if start else 1, room // MAX_POP_BYTES)
+            max_pops = room // MAX_POP_BYTES if start else 1
             part = operations[start : end_of_part(operations, start, max_pops)]
             if not part:
                 results += [too_large() for _ in operations[start:]]
                 break
+            if start:
+                limit_pops(part)
             done = await self._execute_with_retries(budget, part, unreachable)
             if len(operations) == 1 and isinstance(part[0], Transaction) and budget.hops_left == MAX_HOPS:
                 done = [await self._retry_postponed(budget, part[0], done[0])]

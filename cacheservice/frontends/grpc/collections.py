@@ -27,6 +27,6 @@ class CollectionServicer:
     SetAdd = SetRemove = SetContains = SetMembers = SetCombine = _execute
 
     def ListPop(self, request: pb.ListPopRequest, context: Context) -> Any:
-        # The response will be the only copy of the elements.
+        # The response will be the only copy of the elements. A single larger one may overdraw the budget.
         context.reserve_response(MAX_POP_BYTES)
         return self._execute(request, context)

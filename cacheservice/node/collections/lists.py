@@ -33,7 +33,7 @@ class ListView:
         raise NotImplementedError
 
     def count_within(self, start: int, max_bytes: int, *, backwards: bool = False) -> int:  # noqa: ARG002
-        """Returns how many elements from `start` on, or before it, may be read with about `max_bytes`.
+        """Returns how many elements from `start` on, or before it, may be read with `max_bytes`.
 
         It is at least 1 if there is any, and all for a small list.
         """
@@ -122,7 +122,8 @@ class LargeList(ListView):
         tree = self._large.rows
         if backwards:
             return max(min(1, start), start - rank_at(tree, offset_of(tree, start) - max_bytes))
-        return rank_at(tree, offset_of(tree, start) + max(1, max_bytes)) - start
+        end = offset_of(tree, start) + max_bytes
+        return self.size - start if end >= tree.size else max(1, rank_at(tree, end + 1) - 1 - start)
 
     def positions(self, element: bytes, start: int, stop: int) -> list[int]:
         rows = rows_between(self._large.rows, start, stop)

@@ -167,6 +167,12 @@ class Completions:
         record = None if history is None else history.records.get(request_id)
         return None if record is None else record.result
 
+    def size_of(self, key: str, request_id: int) -> int:
+        """Returns the size in bytes of a write's recorded result; 0 if there is none."""
+        history = self.histories.get(key)
+        record = None if history is None else history.records.get(request_id)
+        return 0 if record is None else len(record.result)
+
     def recall(
         self, operation: KeyWrite | Transaction, key: str, is_repeatable: bool, now: int
     ) -> bytes | None:

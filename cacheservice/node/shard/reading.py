@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, cast
 
+from cacheservice.node.collections.large import large_in
 from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_LOAD,
@@ -19,18 +20,18 @@ from cacheservice.node.operations import (
     Release,
     ReleaseResult,
     Value,
+    WriteCollection,
 )
 from cacheservice.node.shard import collections
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.leases import EARLIEST_LOADS
-from cacheservice.node.shard.response_size import ROW_BYTES, is_pop, overflowing_positions, pop_limit
+from cacheservice.node.shard.response_size import ROW_BYTES, is_pop, overflowing_positions, popped_bytes
 from cacheservice.node.shard.shard import Shard, outcome_of
 from cacheservice.node.shard.stats.hot_keys import HOT_MS
 from cacheservice.store import (
     VIEWED_BYTES,
     Entry,
     Packed,
-    contents_bytes,
     is_collection,
     is_compressed,
     is_fresh_for_loads,
@@ -191,9 +192,11 @@ def sizes(shard: Shard, operations: Sequence[Operation]) -> list[int]:
         for each in operations
     ]
     sizes = shard.compression.sizes(found)
-    for row, packed in enumerate(found):
-        if packed is not None and contents_bytes(packed) and is_pop(operations[row]):
-            sizes[row] = min(contents_bytes(packed), pop_limit([operations[row]]))
+    for row, each in enumerate(operations):
+        if isinstance(each, WriteCollection) and each.is_pop:
+            if (packed := found[row]) is not None and (contents := large_in(packed)) is not None:
+                sizes[row] = popped_bytes(each, contents.rows)
+            sizes[row] = max(sizes[row], shard.completions.size_of(each.key, each.request_id))
     return sizes
 
 

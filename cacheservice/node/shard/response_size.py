@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
-from cacheservice.limits import DEFAULT_POP_BYTES
+from cacheservice.limits import DEFAULT_POP_BYTES, MAX_POP_BYTES
+from cacheservice.node.collections.tree import Node, offset_of
 from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
@@ -22,6 +23,8 @@ MAX_RESPONSE_BYTES: Final = 32 * 1024 * 1024
 """Default maximum size of a response, in bytes."""
 ROW_BYTES: Final = 256
 """Upper bound of the bytes that one key adds to a response, excluding its value but including any error."""
+_POP_RECORD_BYTES: Final = 4_096
+"""Upper bound of the bytes in a pop's completion record beside its elements."""
 
 
 def overflowing_positions(sizes: Sequence[int], max_bytes: int) -> list[int]:
@@ -49,6 +52,32 @@ def too_large() -> CacheServiceError:
 
 def is_pop(operation: Operation) -> bool:
     return isinstance(operation, WriteCollection) and operation.is_pop
+
+
+def limit_pops(operations: Sequence[Operation]) -> None:
+    """Makes each pop fail with AnswerTooLarge rather than take an element above MAX_POP_BYTES."""
+    for operation in operations:
+        if isinstance(operation, WriteCollection) and operation.is_pop:
+            operation.request.shares_response = True
+
+
+def check_recorded(operation: Operation, size: int) -> None:
+    """Raises AnswerTooLarge if `limit_pops` forbids a retry to get a recorded result of `size` bytes."""
+    if size <= MAX_POP_BYTES + _POP_RECORD_BYTES or not isinstance(operation, WriteCollection):
+        return
+    if operation.is_pop and operation.request.shares_response:
+        raise too_large()
+
+
+def popped_bytes(pop: WriteCollection, rows: Node) -> int:
+    """Returns approximately how many bytes a pop would take from the rows of a large list."""
+    count = min(int(pop.request.count) or 1, rows.count)
+    if pop.request.at_front:
+        first, wanted = offset_of(rows, 1), offset_of(rows, count)
+    else:
+        first = rows.size - offset_of(rows, rows.count - 1)
+        wanted = rows.size - offset_of(rows, rows.count - count)
+    return max(first, min(wanted, MAX_POP_BYTES))
 
 
 def result_bytes(operation: Operation, result: Result) -> int:

@@ -50,6 +50,7 @@ from cacheservice.node.shard import collections, expiry, merging, reading, room
 from cacheservice.node.shard.columns import Errors, Row
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.leases import version_in
+from cacheservice.node.shard.response_size import check_recorded
 from cacheservice.node.shard.shard import Shard, is_present
 from cacheservice.node.shard.stats.traffic import WRITE
 from cacheservice.store import (
@@ -126,6 +127,7 @@ def _apply_once(shard: Shard, operation: KeyWrite) -> tuple[Success, Change | No
     first_sent_at, may_repeat = operation.first_sent_at, is_repeatable(shard, operation)
     recorded = completions.recall(operation, key, may_repeat, now)
     if recorded is not None:
+        check_recorded(operation, len(recorded))
         return unpack_result(operation, recorded), merging.confirmation(shard, key)
     result, change = _execute_write(shard, operation, now)
     if change is None:

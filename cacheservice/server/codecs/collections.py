@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from operator import methodcaller
 from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.limits import DEFAULT_POP_BYTES, MAX_BATCH, MAX_ELEMENTS_AT_ONCE, MAX_MEMBER_BYTES
+from cacheservice.limits import DEFAULT_POP_BYTES, MAX_BATCH, MAX_MEMBER_BYTES, MAX_POP_BYTES
 from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.hashes import NEVER
-from cacheservice.node.collections.sets import intersection, union
-from cacheservice.node.collections.sorted_sets import AddRule, ScoreRange
+from cacheservice.node.collections.hashes import NEVER, ExpiringValue
+from cacheservice.node.collections.sorted_sets import AddRule, ScoreRange, SortedSetView
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.operations import (
     CollectionOutcome,
@@ -22,8 +20,11 @@ from cacheservice.node.operations import (
     ReadCollection,
     WriteCollection,
 )
+from cacheservice.node.shard.response_size import too_large
 from cacheservice.ring import hash_tag
+from cacheservice.server.codecs import pages
 from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_, with_attempt
+from cacheservice.server.codecs.pages import ROW_BYTES, size_of
 from cacheservice.store import tags_of
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.wire.status import to_status
@@ -56,8 +57,7 @@ class MemberValues:
 
 MAX_COMBINED_SETS: Final = 100
 MAX_REQUEST_ID_BYTES: Final = 64
-ROW_BYTES: Final = 12
-"""Approximate overhead of one element in a response, in bytes."""
+_NO_LIMIT: Final = 2**32
 
 _Write: TypeAlias = Callable[[StoredCollection], tuple[Edit | None, Any]]
 
@@ -153,20 +153,42 @@ def _sorted_set_increment(request: pb.SortedSetIncrementRequest) -> WriteCollect
 
 def _sorted_set_remove(request: pb.SortedSetRemoveRequest) -> WriteCollection:
     which, descending = request.WhichOneof("which"), request.highest_first
-    if which == "members":
-        remove = methodcaller("remove", _names("members.names", request.members.names))
-    elif which == "ranks":
-        remove = methodcaller("remove_ranks", *_ranks(request.ranks), descending=descending)
-    elif which == "scores":
-        remove = methodcaller("remove_scores", _score_range(request.scores))
-    else:
+    if which is None:
         raise InvalidArgument.of("which", "members, ranks or scores", "none")
+    if which == "members" and request.limit:
+        raise InvalidArgument.of("limit", "0 with members", str(request.limit))
+    limit = _limit("limit", request.limit, True)
+    members = _names("members.names", request.members.names) if which == "members" else None
+    selection = _Selection(request, which, descending)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, removed = remove(stored.as_sorted_set())
+        found = stored.as_sorted_set()
+        if members is None:
+            start, stop = selection.ranks_in(found)
+            edit, removed = found.remove_ranks(start, min(stop, start + limit), descending=descending)
+        else:
+            edit, removed = found.remove(members)
         return edit, pb.SortedSetRemoveResponse(removed=removed)
 
-    return _write(request, write, idempotent=which != "ranks")
+    return _write(request, write, idempotent=which != "ranks" and not request.limit)
+
+
+class _Selection:
+    """The `ranks` or `scores` of a request; all members if it has neither."""
+
+    def __init__(self, request: Any, which: str | None, descending: bool) -> None:
+        self._descending = descending
+        self._scores = _score_range(request.scores) if which == "scores" else None
+        self._first: int = request.ranks.first if which == "ranks" else 0
+        self._count: int = (request.ranks.count if which == "ranks" else 0) or _NO_LIMIT
+
+    def ranks_in(self, found: SortedSetView) -> tuple[int, int]:
+        """Returns the members' ranks as slice bounds, which count from the highest score if descending."""
+        size = found.size
+        if self._scores is None:
+            return min(self._first, size), min(self._first + self._count, size)
+        ranks = found.ranks_between(self._scores)
+        return (size - ranks.stop, size - ranks.start) if self._descending else (ranks.start, ranks.stop)
 
 
 def _sorted_set_range(request: pb.SortedSetRangeRequest) -> ReadCollection:
@@ -182,31 +204,41 @@ class _Range:
         self._descending: bool = request.highest_first
         self._scored = not request.without_scores
         self._offset: int = request.offset
-        self._limit = _limit("limit", request.limit, request.unlimited)
-        if request.unlimited and request.HasField("values_under"):
-            raise InvalidArgument.of("unlimited", "false when values_under is present", "true")
-        self._scores = _score_range(request.scores) if which == "scores" else None
-        self._start, self._stop = _ranks(request.ranks) if which == "ranks" else (0, None)
+        self._is_whole: bool = request.unlimited
+        self._limit = _limit("limit", request.limit, self._is_whole)
+        if self._limit == _NO_LIMIT and request.HasField("values_under"):
+            raise InvalidArgument.of("unlimited", "false with values_under and no limit", "true")
+        self._selection = _Selection(request, which, self._descending)
+        self._after: bytes | None = request.after.encode() if which == "after" else None
+        if which == "after" and (self._descending or self._offset or self._is_whole):
+            raise InvalidArgument.of("after", "absent with highest_first, offset or unlimited", "present")
 
-    def read(self, stored: Sequence[StoredCollection]) -> tuple[Any, int]:
-        found, descending = stored[0].as_sorted_set(), self._descending
+    def read(self, opened: Sequence[StoredCollection]) -> tuple[Any, int]:
+        stored = opened[0]
+        found = stored.as_sorted_set()
         response: Any = pb.SortedSetRangeResponse()
-        if self._scores is None:
-            stop = found.size if self._stop is None else min(self._stop, found.size)
-            response.matching = max(0, stop - self._start)
-            first = self._start + self._offset
+        if self._after is None:
+            start, stop = self._selection.ranks_in(found)
+            response.matching = stop - start
+            first = min(stop, start + self._offset)
             last = min(stop, first + self._limit)
-            members, scores = found.by_rank(first, last, descending=descending, scored=self._scored)
+            if self._is_whole:
+                pages.check_whole(last - first)
+                members, scores = found.by_rank(first, last, descending=self._descending, scored=self._scored)
+            else:
+                members, scores = pages.by_rank(stored, found, first, last, self._descending, self._scored)
+            has_more = first + len(members) < stop
         else:
-            response.matching = found.count(self._scores)
-            members, scores = found.by_score(self._scores, self._offset, self._limit, descending=descending)
+            members, scores = pages.by_member(stored, found, self._after, self._limit)
+            has_more = bool(members and found.page(members[-1], 1)[0])
+        size = pages.checked_size(stored, size_of(members))
         response.members.extend(members)
-        if self._offset + len(members) < response.matching:
+        if has_more:
             response.has_more = True
         if self._scored:
             response.scores.extend(scores)
-        response.size, response.version = found.size, stored[0].version
-        return response, _size_of(members)
+        response.size, response.version = found.size, stored.version
+        return response, size
 
 
 def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
@@ -256,22 +288,34 @@ def hash_value(stored: StoredCollection, name: bytes) -> bytes | None:
 
 
 def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
-    wanted = _names("names", request.names)
+    wanted, after = _names("names", request.names), request.after.encode()
+    limit = _limit("limit", request.limit) if request.limit or after else 0
+    if wanted and limit:
+        raise InvalidArgument.of("names", "empty with after or limit", f"{len(wanted)} names")
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
         found, now = stored.as_hash(), stored.now
         response: Any = pb.HashGetResponse()
         response.size, response.version = found.size, stored.version
+        items: list[tuple[bytes, ExpiringValue]]
+        if limit:
+            items, following = pages.of_hash(stored, found, after, limit)
+            response.next = following
+        elif wanted:
+            items = list(found.get(wanted).items())
+        else:
+            pages.check_whole(found.size)
+            items = found.items()
         fields, size = response.fields, 0
-        for name, content in found.get(wanted).items() if wanted else found.items():
+        for name, content in items:
             value, expires = content
             field = fields.add()
             field.name, field.value = name, value
             if expires != NEVER:
                 field.ttl_seconds = (expires - now) / 1_000
-            size += 2 * ROW_BYTES + len(name) + len(value)
-        return response, size
+            size += pages.FIELD_BYTES + len(name) + len(value)
+        return response, pages.checked_size(stored, size)
 
     return _read(request, read)
 
@@ -320,13 +364,21 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
         found = stored.as_list()
-        edit, elements = found.pop_front(count) if at_front else found.pop_back(count)
-        if not elements:
-            return edit, pb.ListPopResponse()
-        fitting = _count_fitting(elements, max_bytes)
-        has_more = fitting < len(elements)
-        if has_more:
+        if not found.size:
+            return None, pb.ListPopResponse()
+        room = pages.room(stored, MAX_POP_BYTES)
+        readable = found.count_within(0 if at_front else found.size, room, backwards=not at_front)
+        wanted = min(count, readable)
+        edit, elements = found.pop_front(wanted) if at_front else found.pop_back(wanted)
+        first = len(elements[0])
+        if first > max_bytes:
+            raise InvalidArgument.of("max_bytes", f"at least {first} for the next element", f"{max_bytes}")
+        if first > MAX_POP_BYTES and request.shares_response:
+            raise too_large()
+        fitting = min(pages.count_fitting(elements, room), pages.count_fitting(elements, max_bytes, 0))
+        if fitting < len(elements):
             edit, elements = found.pop_front(fitting) if at_front else found.pop_back(fitting)
+        has_more = fitting < min(count, found.size)
         response = pb.ListPopResponse(elements=elements, has_more=has_more, ttl_seconds=stored.ttl_ms / 1_000)
         if list_tags := tags_of(stored.packed):
             response.tags.extend(list_tags)
@@ -337,29 +389,23 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
     return pop
 
 
-def _count_fitting(elements: list[bytes], max_bytes: int) -> int:
-    """Returns how many leading elements fit into `max_bytes`. Raises InvalidArgument if none does."""
-    size = 0
-    for count, element in enumerate(elements):
-        size += len(element)
-        if size > max_bytes:
-            if not count:
-                raise InvalidArgument.of("max_bytes", f"at least {size} for the next element", f"{max_bytes}")
-            return count
-    return len(elements)
-
-
 def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
-    first, count = request.first, _limit("count", request.count, request.unlimited)
+    first, is_whole = request.first, request.unlimited
+    count = _limit("count", request.count, is_whole)
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
         found = stored.as_list()
-        start = first if first >= 0 else max(0, found.size + first)
-        elements = found.elements(start, start + count)
+        start = min(first, found.size) if first >= 0 else max(0, found.size + first)
+        if is_whole:
+            pages.check_whole(min(count, found.size - start))
+            elements = found.elements(start, start + count)
+        else:
+            elements = pages.of_list(stored, found, start, count)
+        size = pages.checked_size(stored, size_of(elements))
         response = pb.ListRangeResponse(elements=elements, size=found.size, version=stored.version)
-        response.has_more = start + count < found.size
-        return response, _size_of(elements)
+        response.has_more = start + len(elements) < found.size
+        return response, size
 
     return _read(request, read)
 
@@ -406,13 +452,17 @@ def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
         found = stored.as_set()
-        members = found.sample(limit, stored.random) if at_random else found.page(limit + 1, after)
-        has_more = found.size > limit if at_random else len(members) > limit
-        texts: Any = members[:limit]
+        if at_random:
+            members, has_more = found.sample(limit, stored.random), found.size > limit
+        else:
+            members = pages.of_set(stored, found, after, limit)
+            has_more = bool(members) and members[-1] != found.member_at(found.size - 1)
+        size = pages.checked_size(stored, size_of(members))
+        texts: Any = members
         response = pb.SetMembersResponse(
             members=texts, size=found.size, version=stored.version, has_more=has_more
         )
-        return response, _size_of(members)
+        return response, size
 
     return _read(request, read)
 
@@ -424,15 +474,13 @@ def _set_combine(request: pb.SetCombineRequest) -> ReadCollection:
         raise InvalidArgument.of("keys", "keys with the same hash tag, such as {user:1}:a", "several tags")
     if request.combination not in (pb.SET_COMBINATION_ANY, pb.SET_COMBINATION_ALL):
         raise InvalidArgument.of("combination", "a SetCombination, 1 or 2", str(request.combination))
-    combine: Any = union if request.combination == pb.SET_COMBINATION_ANY else intersection
-    limit = _limit("limit", request.limit)
+    is_union, limit = request.combination == pb.SET_COMBINATION_ANY, _limit("limit", request.limit)
 
-    def read(stored: Sequence[StoredCollection]) -> tuple[Any, int]:
-        members = combine([one.as_set() for one in stored])
-        response = pb.SetCombineResponse(
-            members=members[:limit], size=len(members), has_more=len(members) > limit
-        )
-        return response, _size_of(members[:limit])
+    def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
+        members = pages.combined(opened, is_union)
+        page: Any = members[: pages.count_fitting(members[:limit], pages.room(opened[0]))]
+        response = pb.SetCombineResponse(members=page, size=len(members), has_more=len(members) > len(page))
+        return response, size_of(page)
 
     return ReadCollection(keys[0], read, request, tuple(keys[1:]))
 
@@ -519,11 +567,6 @@ def _score_range(scores: pb.ScoreRange) -> ScoreRange:
     )
 
 
-def _ranks(ranks: pb.RankRange) -> tuple[int, int | None]:
-    """Converts a rank range to slice bounds (start, stop); stop is None for an open range."""
-    return ranks.first, ranks.first + ranks.count if ranks.count else None
-
-
 def _keep(request: pb.SortedSetAddRequest | pb.SortedSetIncrementRequest) -> int:
     """Returns the number of members to keep: positive for the highest, negative for the lowest, 0 for all."""
     highest: int = request.keep_highest
@@ -534,18 +577,10 @@ def _keep(request: pb.SortedSetAddRequest | pb.SortedSetIncrementRequest) -> int
 
 
 def _limit(field: str, limit: int, unlimited: bool = False) -> int:
-    if unlimited:
-        if limit:
-            raise InvalidArgument.of(field, "0 when unlimited is true", str(limit))
-        return MAX_ELEMENTS_AT_ONCE
+    """Checks a maximum number of elements. 0 stands for that of a page or, with `unlimited`, for none."""
     if limit > MAX_BATCH:
         raise InvalidArgument.of(field, f"at most {MAX_BATCH}", str(limit))
-    return limit or MAX_BATCH
-
-
-def _size_of(texts: list[bytes]) -> int:
-    """Returns approximately how many bytes the texts take up in a response."""
-    return sum(ROW_BYTES + len(text) for text in texts)
+    return limit or (_NO_LIMIT if unlimited else MAX_BATCH)
 
 
 _KINDS: Final = {

@@ -121,12 +121,63 @@ async def test_a_default_stub_pops_only_the_elements_that_it_can_receive(route: 
         channel, cache = await default_channel(stack, route)
         stub, queue = CollectionServiceStub(channel), cache.list("{a}")
         for at_front, expected in ((True, [0, 1, 2]), (False, [4, 3, 2])):
-            await queue.push(*(bytes([number]) * MEGABYTE for number in range(5)))
+            await queue.push(*(bytes([number]) * 300_000 for number in range(5)))
             popped = await stub.ListPop(typed.ListPopRequest(key="{a}", count=5, at_front=at_front))
             assert [element[0] for element in popped.elements] == expected
             assert popped.has_more
-            rest = await stub.ListPop(typed.ListPopRequest(key="{a}", count=5, max_bytes=2 * MEGABYTE))
-            assert (len(rest.elements), rest.has_more) == (2, False)
+            for has_more in (True, False):
+                rest = await stub.ListPop(typed.ListPopRequest(key="{a}", count=5, max_bytes=599_999))
+                assert (len(rest.elements), rest.has_more) == (1, has_more)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["local", "forwarded"])
+async def test_a_batch_with_large_elements_loses_none_in_its_retries(route: str) -> None:
+    async with AsyncExitStack() as stack:
+        channel, cache = await default_channel(stack, route)
+        queues = [cache.list(f"{{a}}{number}") for number in range(3)]
+        for queue in queues:
+            await queue.push(bytes(3 * MEGABYTE))
+
+        async def popped_by_batch(rows: list[int]) -> list[int]:
+            request = pb.ExchangeRequest()
+            for row in rows:
+                pop = request.operations.operations.add().collection.list_pop
+                pop.key, pop.terms.attempt.request_id = queues[row].key, 1 + row
+            [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+            assert all(isinstance(from_status(each.status), AnswerTooLarge) for each in response.errors)
+            return [len(each.collection.list_pop.elements) for each in response.operations.results]
+
+        assert await popped_by_batch([0, 1, 2]) == [1, 0, 0]
+        assert [await queue.size() for queue in queues] == [0, 1, 1]
+        # The recorded result of the first pop is as large as a new one.
+        assert await popped_by_batch([1, 0]) == [1, 0]
+        assert await popped_by_batch([0]) == [1]
+
+
+@pytest.mark.slow
+async def test_pops_of_a_long_list_share_a_batch() -> None:
+    async with AsyncExitStack() as stack:
+        channel, cache = await default_channel(stack, "local")
+        await cache.list("{a}").push(*[bytes(1_000)] * 5_000)
+        request = pb.ExchangeRequest()
+        for _ in range(100):
+            request.operations.operations.add().collection.list_pop.key = "{a}"
+        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+        assert not response.errors
+
+
+@pytest.mark.slow
+async def test_concurrent_pops_of_large_elements_through_a_proxy_get_them_all() -> None:
+    async with AsyncExitStack() as stack:
+        limits = {"max_value_bytes": 3 * MEGABYTE, "max_message_bytes": 5 * MEGABYTE, "max_memory": "256MiB"}
+        first, _ = await two_settled(stack, replication_factor=1, **limits)
+        cache = await stack.enter_async_context(Client(address_of(first), timeout=30, routing="proxy"))
+        queues = [cache.list(f"queue:{number}") for number in range(8)]
+        for queue in queues:
+            await queue.push(bytes(3 * MEGABYTE))
+        popped = await asyncio.gather(*(queue.pop() for queue in queues))
+        assert [list(map(len, each.elements)) for each in popped] == [[3 * MEGABYTE]] * len(queues)
 
 
 @pytest.mark.slow

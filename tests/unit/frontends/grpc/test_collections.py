@@ -11,8 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
-from cacheservice.errors import CollectionTooLarge, InvalidArgument, NotACounter, WrongKind
-from cacheservice.node.collections.lists import PackedList
+from cacheservice.errors import InvalidArgument, NotACounter, WrongKind
 from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
@@ -268,16 +267,9 @@ async def test_another_kind(cluster: Cluster, collections: Any, key: str) -> Non
     assert cluster.held(key) == {b"text"}
 
 
-async def test_a_collection_has_a_bound(collections: Any, key: str) -> None:
-    await collections.ListPush(pb.ListPushRequest(key=key, elements=[b"a"]))
-    large = pb.ListPushRequest(key=key, elements=[bytes(1_000), bytes(24)])
-    assert isinstance(await error_of(collections.ListPush(large)), CollectionTooLarge)
-    assert (await collections.ListRange(pb.ListRangeRequest(key=key))).elements == [b"a"]
-
-
 REFUSED: dict[str, tuple[str, Any]] = {
     "members": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=1) * 10_001)),
-    "count": ("ListRange", pb.ListRangeRequest(key="k", count=1, unlimited=True)),
+    "count": ("ListRange", pb.ListRangeRequest(key="k", count=10_001, unlimited=True)),
     "unlimited": ("SortedSetRange", pb.SortedSetRangeRequest(key="k", unlimited=True, values_under="")),
     "members ": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=nan))),
     "members  ": ("SetAdd", pb.SetAddRequest(key="k", members=[""])),
@@ -292,6 +284,9 @@ REFUSED: dict[str, tuple[str, Any]] = {
     "limit": ("SortedSetRange", pb.SortedSetRangeRequest(key="k", limit=10_001)),
     "delta": ("SortedSetIncrement", pb.SortedSetIncrementRequest(key="k", member="a", delta=nan)),
     "after": ("SetMembers", pb.SetMembersRequest(key="k", after="a", at_random=True)),
+    "after ": ("SortedSetRange", pb.SortedSetRangeRequest(key="k", after="", highest_first=True)),
+    "names": ("HashGet", pb.HashGetRequest(key="k", names=["a"], limit=1)),
+    "limit ": ("SortedSetRemove", pb.SortedSetRemoveRequest(key="k", members=pb.Names(), limit=1)),
     "keys": ("SetCombine", pb.SetCombineRequest(keys=["a", "b"], combination=pb.SET_COMBINATION_ALL)),
     "combination": ("SetCombine", pb.SetCombineRequest(keys=["a"])),
     "terms.request_id": (
@@ -311,13 +306,6 @@ async def test_invalid_requests(collections: Any, field: str) -> None:
     error = await error_of(getattr(collections, method)(request))
     assert isinstance(error, InvalidArgument)
     assert error.metadata["field"] == field.strip()
-
-
-async def test_a_collection_that_is_written_whole_has_the_same_bound(cluster: Cluster, key: str) -> None:
-    edit = PackedList().push_back([bytes(1_024)])
-    assert edit is not None
-    request = cache_pb2.SetRequest(key=key, value=edit.value(), collection=True)
-    assert isinstance(await error_of(cluster.cache.Set(request)), CollectionTooLarge)
 
 
 @pytest.mark.slow
