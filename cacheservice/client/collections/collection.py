@@ -33,6 +33,8 @@ from cacheservice.wire.flat import RPC_BY_REQUEST
 
 EXISTS: Final = b""
 """The result of a load if another caller has written the collection, which must then be read."""
+PAGE_SIZE: Final = 1_000
+"""Number of elements that each call of an iteration reads, or of a long removal removes."""
 
 
 def name_of(request: Any) -> str:
@@ -205,6 +207,7 @@ class Collection(Generic[Value]):
     """A handle for the collection at one key. It holds no data, and creating it calls no node."""
 
     __slots__ = ("_client", "key")
+    __contains__ = None  # Otherwise `in` would iterate over the whole collection.
 
     def __init__(self, client: CollectionHost[Value], key: str) -> None:
         self._client = client

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Unpack
 
 from cacheservice.client.batching.operations import HashGet, HashSet
 from cacheservice.client.collections.collection import (
+    PAGE_SIZE,
     Collection,
     Incremented,
     LoadOptions,
@@ -43,6 +44,19 @@ class Hash(Collection[Value]):
 
     __slots__ = ()
 
+    async def __aiter__(self) -> AsyncIterator[tuple[str, Value]]:
+        """Yields each name with its value, in the order of the names. It reads a page at a time.
+
+        Every field that stays in the hash meanwhile comes once. Raises UndecodableValue like `all`.
+        """
+        after = ""
+        while True:
+            page = await self._read(pb.HashGetRequest(key=self.key, after=after, limit=PAGE_SIZE))
+            for field in page.fields[:]:
+                yield field.name, self._client.values.decode(self.key, field.value)
+            if not (after := page.next):
+                return
+
     async def set(
         self,
         fields: Mapping[str, Value],
@@ -74,8 +88,9 @@ class Hash(Collection[Value]):
         return self._fields(await self._get(wanted)) if wanted else {}
 
     async def all(self) -> dict[str, Value]:
-        """Returns all fields, in the order of their names.
+        """Returns all fields as they are at one moment, in the order of their names.
 
+        Raises CollectionTooLarge above 100,000 fields or the nodes' max_message_bytes; iterate instead.
         Raises UndecodableValue if the codec cannot decode one. For `get` and `get_many`, it is a miss.
         """
         return self._all_fields(await self._get(()))

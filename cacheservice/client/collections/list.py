@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, Unpack
+from typing import Any, Final, Unpack
 
 from cacheservice.client.batching.callers import Future
 from cacheservice.client.cluster.channel import MAX_MESSAGE_BYTES
 from cacheservice.client.collections.collection import (
+    PAGE_SIZE,
     Collection,
     CollectionWrite,
     LoadOptions,
@@ -26,6 +27,9 @@ from cacheservice.client.values.codecs import Value
 from cacheservice.errors import CacheServiceError, OutcomeUnknown, UndecodableValue, format_key
 from cacheservice.v1 import collections_pb2 as pb
 
+_BEYOND_THE_END: Final = 2**31 - 1
+"""A position for requests that need only the list's size, and no element, which may be large."""
+
 
 class ValueList(Collection[Value]):
     """An ordered list of values, which the client's codec encodes.
@@ -38,6 +42,21 @@ class ValueList(Collection[Value]):
     """
 
     __slots__ = ()
+
+    async def __aiter__(self) -> AsyncIterator[Value]:
+        """Yields the elements from the front to the end. It reads a page at a time, by position.
+
+        Changes at the front meanwhile shift the positions, so that elements are repeated or skipped.
+        """
+        first = 0
+        while True:
+            request = pb.ListRangeRequest(key=self.key, first=first, count=PAGE_SIZE)
+            page = await self._read(request)
+            for element in self._elements(request, page):
+                yield element
+            if not page.has_more:
+                return
+            first += len(page.elements)
 
     async def push(
         self,
@@ -59,6 +78,8 @@ class ValueList(Collection[Value]):
         self, count: int = 1, *, at_front: bool = False, **options: Unpack[WriteOptions]
     ) -> Popped[Value]:
         """Removes up to `count` elements from the end, or `at_front`, and returns them.
+
+        It takes at most 1 MiB, or one larger element. The result's `size` tells whether any are left.
 
         If the call is cancelled or interrupted, the elements are pushed back to where they were, before
         any later write of this client.
@@ -89,7 +110,8 @@ class ValueList(Collection[Value]):
     async def range(self, first: int = 0, count: int | None = None) -> list[Value]:
         """Returns the elements from the position `first` on: all, or up to `count` (1 to 10,000).
 
-        -1 is the position of the last element. Raises UndecodableValue if the codec cannot decode one.
+        -1 is the position of the last element. Raises UndecodableValue if the codec cannot decode one,
+        and CollectionTooLarge above 100,000 elements or the nodes' max_message_bytes; iterate instead.
         """
         request = self._positions(first, count)
         return self._elements(request, await self._read(request))
@@ -111,7 +133,7 @@ class ValueList(Collection[Value]):
 
     async def size(self) -> int:
         """Returns the number of elements."""
-        return int((await self._read(self._positions(0, 1))).size)
+        return int((await self._read(self._positions(_BEYOND_THE_END, 1))).size)
 
     def _push_request(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
         check_iterable(name, elements, "values")
@@ -123,7 +145,7 @@ class ValueList(Collection[Value]):
             key=self.key,
             first=checked_int32("first", first),
             count=0 if count is None else checked_count(count),
-            unlimited=count is None,
+            unlimited=True,
         )
 
     def _elements(self, request: pb.ListRangeRequest, found: Any) -> list[Value]:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import abc
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, Generic, Unpack
 
 from cacheservice.client.collections.collection import (
+    PAGE_SIZE,
     Collection,
     LoadOptions,
     Member,
@@ -21,7 +23,7 @@ from cacheservice.client.host import CollectionHost
 from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
-from cacheservice.limits import MAX_BATCH
+from cacheservice.errors import CollectionTooLarge
 from cacheservice.v1 import collections_pb2 as pb
 
 
@@ -40,6 +42,20 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
     def __init__(self, client: CollectionHost[Value], key: str, member: type[Member]) -> None:
         super().__init__(client, key)
         self._members = Members(key, member)
+
+    async def __aiter__(self) -> AsyncIterator[Member]:
+        """Yields the members in the order of their text. It reads a page at a time.
+
+        Every member that stays in the set meanwhile comes once.
+        """
+        after = ""
+        while True:
+            page = await self._page(after=after, limit=PAGE_SIZE)
+            for member in self._members.read(page.members[:]):
+                yield member
+            if not page.has_more:
+                return
+            after = page.members[-1]
 
     async def add(self, *members: Member, **options: Unpack[WriteOptions]) -> MembersWrite:
         """Adds members."""
@@ -66,13 +82,11 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         return {member for member, is_found in zip(wanted, found, strict=True) if is_found}
 
     async def members(self) -> set[Member]:
-        """Returns all members, in pages of 10,000. Members that are added concurrently may be missing."""
-        texts: list[str] = []
-        while True:
-            page = await self._page(after=texts[-1] if texts else "")
-            texts += page.members[:]
-            if len(page.members) < MAX_BATCH:
-                return set(self._members.read(texts))
+        """Returns all members, however many, read in pages of up to 10,000.
+
+        Members that are added or removed between two pages may be missing, or included.
+        """
+        return set(self._members.read(await self._texts_from(await self._page())))
 
     async def get_or_load(
         self,
@@ -83,12 +97,14 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
 
         One caller loads the set, while all others, in any process, wait for it. The limit is 10,000 members.
         """
-        found = await self._read_or_load(
-            pb.SetMembersRequest(key=self.key), loader, self._add_request, options
-        )
-        if isinstance(found, pb.SetMembersResponse) and found.size > len(found.members):
-            return await self.members()
-        return set(self._members.read(found.members))
+        while True:
+            found = await self._read_or_load(
+                pb.SetMembersRequest(key=self.key), loader, self._add_request, options
+            )
+            if not (isinstance(found, pb.SetMembersResponse) and found.has_more):
+                return set(self._members.read(found.members))
+            if texts := await self._texts_from(found):
+                return set(self._members.read(texts))
 
     async def random(self, count: int = 1) -> list[Member]:
         """Returns up to `count` different members, chosen at random."""
@@ -98,7 +114,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         """Returns the members that are in this set or in any of the sets at `keys`.
 
         All keys need the same hash tag, such as `{user:1}:liked` and `{user:1}:read`, so that one node has
-        them. The limit is 100 keys.
+        them. The limit is 100 keys. Large sets are combined here, from their pages, and not at one moment.
         """
         return await self._combined(keys, pb.SET_COMBINATION_ANY)
 
@@ -120,11 +136,27 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
     def _page(self, **options: Any) -> Awaitable[Any]:
         return self._read(pb.SetMembersRequest(key=self.key, **options))
 
+    async def _texts_from(self, page: Any) -> list[str]:
+        """Returns the members of this page and all later ones; none if the set disappears meanwhile."""
+        texts: list[str] = page.members[:]
+        while page.has_more:
+            page = await self._page(after=texts[-1])
+            texts += page.members[:]
+        return texts if page.size else []
+
     async def _combined(self, keys: Iterable[str], how: pb.SetCombination.ValueType) -> set[Member]:
         wanted = [self.key, *map(checked_key, keys)]
-        found = await self._read(pb.SetCombineRequest(keys=wanted, combination=how))
-        if found.size == len(found.members):
-            return set(self._members.read(found.members))
-        # A response has at most 10,000 members.
-        sets = [await UnsortedSet(self._client, key, self._members.kind).members() for key in wanted]
-        return set.union(*sets) if how == pb.SET_COMBINATION_ANY else set.intersection(*sets)
+        with suppress(CollectionTooLarge):
+            found = await self._read(pb.SetCombineRequest(keys=wanted, combination=how))
+            if not found.has_more:
+                return set(self._members.read(found.members))
+        sets: list[UnsortedSet[str, Value]] = [UnsortedSet(self._client, key, str) for key in wanted]
+        if how == pb.SET_COMBINATION_ANY:
+            return set(self._members.read([text for each in sets for text in await each.members()]))
+        sizes = {each: await each.size() for each in sets}
+        smallest, *others = sorted(sets, key=sizes.__getitem__)
+        texts = list(await smallest.members())
+        for other in others:
+            slices = [texts[start : start + PAGE_SIZE] for start in range(0, len(texts), PAGE_SIZE)]
+            texts = [text for each in slices for text in await other.contains_many(each)]
+        return set(self._members.read(texts))

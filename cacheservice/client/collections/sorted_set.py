@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any, Final, Generic, Literal, Unpack, get_args
 
 from cacheservice.client.collections.collection import (
+    PAGE_SIZE,
     Collection,
     Incremented,
     LoadOptions,
@@ -28,6 +30,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import valid_keys
+from cacheservice.errors import CollectionTooLarge
 from cacheservice.v1 import collections_pb2 as pb
 
 OnlyIf = Literal["absent", "present", "greater", "less"]
@@ -67,6 +70,20 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     def __init__(self, client: CollectionHost[Value], key: str, member: type[Member]) -> None:
         super().__init__(client, key)
         self._members = Members(key, member)
+
+    async def __aiter__(self) -> AsyncIterator[tuple[Member, float]]:
+        """Yields each member with its score, in the order of the members' text. It reads a page at a time.
+
+        Every member that stays in the set meanwhile comes once, however its score changes.
+        """
+        after = ""
+        while True:
+            page = await self._read(pb.SortedSetRangeRequest(key=self.key, after=after, limit=PAGE_SIZE))
+            for pair in self._pairs(page):
+                yield pair
+            if not page.has_more:
+                return
+            after = page.members[-1]
 
     async def add(
         self,
@@ -120,25 +137,32 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     async def remove_ranks(
         self, first: int, count: int, *, highest_first: bool = False, **options: Unpack[WriteOptions]
     ) -> MembersWrite:
-        """Removes `count` members from the rank `first` on."""
+        """Removes `count` members from the rank `first` on. A long range goes as in `remove_scores`."""
         ranks = pb.RankRange(
             first=checked_uint32("first", first), count=checked_count(count, limit=_MAX_RANKS)
         )
         request = pb.SortedSetRemoveRequest(key=self.key, ranks=ranks, highest_first=bool(highest_first))
-        return removed_by(await self._write(request, options))
+        return await self._remove_range(request, options)
 
     async def remove_scores(
         self, low: float = -math.inf, high: float = math.inf, **options: Unpack[WriteOptions]
     ) -> MembersWrite:
-        """Removes the members with scores from `low` to `high`, both included."""
+        """Removes the members with scores from `low` to `high`, both included.
+
+        More than 10,000 may take several writes, of which an error leaves the earlier ones done. With
+        `if_version` or `request_id`, such a range raises CollectionTooLarge instead.
+        """
         scores = _between(low, high)
         request = pb.SortedSetRemoveRequest(key=self.key, scores=scores)
-        return removed_by(await self._write(request, options))
+        return await self._remove_range(request, options)
 
     async def range(
         self, first: int = 0, count: int | None = None, *, highest_first: bool = False
     ) -> list[tuple[Member, float]]:
-        """Returns members with their scores from the rank `first` on: all, or `count` (1 to 10,000)."""
+        """Returns members with their scores from the rank `first` on: all, or `count` (1 to 10,000).
+
+        Raises CollectionTooLarge above 100,000 members or the nodes' max_message_bytes; iterate instead.
+        """
         request = self._ranks(first, count, highest_first)
         return self._pairs(await self._read(request))
 
@@ -153,8 +177,8 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     ) -> list[tuple[Member, float]]:
         """Returns the members with scores from `low` to `high`, both included.
 
-        It leaves out the first `offset`, and returns all others or up to `count`.
-        `math.nextafter(low, math.inf)` is the least score above `low`.
+        It leaves out the first `offset`, and returns all others or up to `count`, within the limits of
+        `range`. `math.nextafter(low, math.inf)` is the least score above `low`.
         """
         request = pb.SortedSetRangeRequest(
             key=self.key,
@@ -162,7 +186,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
             highest_first=bool(highest_first),
             offset=checked_uint32("offset", offset),
             limit=0 if count is None else checked_count(count),
-            unlimited=count is None,
+            unlimited=True,
         )
         return self._pairs(await self._read(request))
 
@@ -237,6 +261,20 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         """Returns the number of members."""
         return int((await self._read(self._ranks(0, 1, highest_first=False))).size)
 
+    async def _remove_range(self, request: pb.SortedSetRemoveRequest, options: WriteOptions) -> MembersWrite:
+        """Removes a range with one write if the node accepts that, and otherwise in slices."""
+        try:
+            return removed_by(await self._write(_sliced(request, 0, 0), options))
+        except CollectionTooLarge:
+            if options.get("if_version") is not None or options.get("request_id") is not None:
+                raise
+        removed = 0
+        while True:
+            last = removed_by(await self._write(_sliced(request, PAGE_SIZE, removed), options))
+            removed += last.removed
+            if last.removed < PAGE_SIZE or removed == request.ranks.count:
+                return replace(last, done=last.done or removed > 0, removed=removed)
+
     async def _near_cached_entries(
         self, request: pb.SortedSetRangeRequest, prefix: str
     ) -> list[tuple[Member, Value | None]]:
@@ -259,10 +297,8 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         return self._read(request)
 
     def _ranks(self, first: int, count: int | None, highest_first: bool) -> pb.SortedSetRangeRequest:
-        request = pb.SortedSetRangeRequest(key=self.key, highest_first=bool(highest_first))
-        if count is None:
-            request.unlimited = True
-        else:
+        request = pb.SortedSetRangeRequest(key=self.key, highest_first=bool(highest_first), unlimited=True)
+        if count is not None:
             request.limit = checked_count(count)
         if first or type(first) is not int:
             request.ranks.first = checked_uint32("first", first)
@@ -270,6 +306,15 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
 
     def _pairs(self, found: Any) -> list[tuple[Member, float]]:
         return list(zip(self._members.read(found.members[:]), found.scores[:], strict=True))
+
+
+def _sliced(request: pb.SortedSetRemoveRequest, limit: int, removed: int) -> pb.SortedSetRemoveRequest:
+    """Returns a new request for the next `limit` members of a range, of which `removed` are gone."""
+    rest = pb.SortedSetRemoveRequest(limit=limit)
+    rest.MergeFrom(request)
+    if rest.HasField("ranks"):
+        rest.ranks.count -= removed
+    return rest
 
 
 def _between(low: float | None, high: float | None) -> pb.ScoreRange:

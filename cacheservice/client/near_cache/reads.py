@@ -145,9 +145,16 @@ async def read_collection(
 
 
 def _is_cacheable(request: Any) -> bool:
-    """Whether the response is deterministic, and depends on no other key."""
+    """Whether the response is deterministic, and depends on no other key.
+
+    The pages of an iteration are not kept: those of one large collection would evict everything else.
+    """
     if isinstance(request, pb.SetMembersRequest):
-        return not request.at_random
+        return not (request.at_random or request.after)
     if isinstance(request, pb.SortedSetRangeRequest):
-        return not request.HasField("values_under")
+        return not (request.HasField("values_under") or request.HasField("after"))
+    if isinstance(request, pb.HashGetRequest):
+        return not request.limit
+    if isinstance(request, pb.ListRangeRequest):
+        return request.unlimited
     return type(request) in _RESPONSES

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import partial
@@ -22,6 +22,11 @@ class InThreads:
     def __init__(self, there: Any, threads: ThreadPoolExecutor) -> None:
         self._there = there
         self._threads = threads
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        elements, end, loop = iter(self._there), object(), asyncio.get_running_loop()
+        while (element := await loop.run_in_executor(self._threads, next, elements, end)) is not end:
+            yield element
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         def make(*arguments: Any, **options: Any) -> InThreads:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack
 from contextvars import Context
 from decimal import Decimal
 from typing import Any
+from unittest.mock import patch
 from uuid import UUID
 
 import pytest
@@ -17,7 +18,6 @@ import pytest
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.operations import MAX_ON_STREAM
 from cacheservice.errors import (
-    CollectionTooLarge,
     CounterOverflow,
     DeadlineExceeded,
     InvalidArgument,
@@ -28,6 +28,7 @@ from cacheservice.errors import (
 )
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
+from tests.unit.node.collections.tiny import tiny_sizes
 from tests.unit.server.serving import address_of, settled, started
 
 CALLERS = 20
@@ -36,6 +37,19 @@ CALLERS = 20
 @pytest.fixture(autouse=True)
 def _no_stalls(ignore_stalls: None, steady_time: SteadyTime) -> None:
     """If the process stalls, no timeout ends, and no node asks others before it answers."""
+
+
+@pytest.fixture(params=["packed", "large"])
+def either_form(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Runs a test a second time, with every collection in the large form."""
+    if request.param == "packed":
+        yield
+        return
+    with tiny_sizes(), patch("cacheservice.node.collections.forms.MAX_PACKED_BYTES", 1):
+        yield
+
+
+in_both_forms = pytest.mark.usefixtures("either_form")
 
 
 @pytest.fixture(params=["Client", "SyncClient"])
@@ -52,6 +66,7 @@ async def make(clients: Clients) -> Callable[..., Any]:
     return await clients.open()
 
 
+@in_both_forms
 async def test_a_sorted_set(make: Callable[..., Any]) -> None:
     board = make("sorted_set", "board")
     done = await board.add({"ada": 3, "bob": 1, "eve": 2})
@@ -77,6 +92,7 @@ async def test_a_sorted_set(make: Callable[..., Any]) -> None:
     assert await board.range() == []
 
 
+@in_both_forms
 async def test_a_feed_with_its_posts(make: Callable[..., Any], caplog: pytest.LogCaptureFixture) -> None:
     feed = make("sorted_set", "feed:1", int)
     await feed.add({number: float(number) for number in range(30)}, keep_highest=25)
@@ -88,6 +104,7 @@ async def test_a_feed_with_its_posts(make: Callable[..., Any], caplog: pytest.Lo
     assert not [record for record in caplog.records if record.name.startswith("cacheservice.client")]
 
 
+@in_both_forms
 async def test_a_hash(make: Callable[..., Any]) -> None:
     session = make("hash", "session")
     assert (await session.set({"user": 17, "theme": ["dark"]}, ttl=60)).added == 2
@@ -109,6 +126,7 @@ async def test_a_hash(make: Callable[..., Any]) -> None:
 
 
 @pytest.mark.slow
+@in_both_forms
 async def test_a_list(make: Callable[..., Any]) -> None:
     recent = make("list", "recent")
     await recent.push("a", {"b": 1})
@@ -122,11 +140,11 @@ async def test_a_list(make: Callable[..., Any]) -> None:
     assert await recent.size() == 0
     large = "x" * (MAX_ON_STREAM // 2)
     await recent.push(large)
-    with pytest.raises(CollectionTooLarge):
-        await recent.push(2 * large)
-    assert await recent.range() == [large]
+    await recent.push(2 * large)
+    assert await recent.range() == [large, 2 * large]
 
 
+@in_both_forms
 async def test_sets(make: Callable[..., Any]) -> None:
     liked, read = make("unsorted_set", "{u1}:liked", int), make("unsorted_set", "{u1}:read", int)
     assert (await liked.add(1, 2, 3, 2)).added == 3
@@ -159,6 +177,7 @@ async def test_a_set_may_have_more_members_than_an_answer(clients: Clients) -> N
 
 
 @pytest.mark.slow
+@in_both_forms
 async def test_writes_have_conditions_and_times(make: Callable[..., Any]) -> None:
     group = make("unsorted_set", "group")
     first = await group.add("a", if_version=0, ttl=60, tags=["t"])
@@ -174,6 +193,7 @@ async def test_writes_have_conditions_and_times(make: Callable[..., Any]) -> Non
 
 
 @pytest.mark.slow
+@in_both_forms
 async def test_they_are_invalidated_by_prefix(make: Callable[..., Any]) -> None:
     for prefix in ("gone:", "kept:"):
         await make("sorted_set", f"{prefix}sorted_set").add({"a": 1})
@@ -185,6 +205,37 @@ async def test_they_are_invalidated_by_prefix(make: Callable[..., Any]) -> None:
         assert (await make(kind, f"gone:{kind}").size(), await make(kind, f"kept:{kind}").size()) == (0, 1)
     again = await make("list", "gone:list").push("b")
     assert (again.size, again.replicas) == (1, 2)
+
+
+@in_both_forms
+async def test_iteration_reads_page_by_page(
+    make: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("hash", "list", "set", "sorted_set"):
+        monkeypatch.setattr(f"cacheservice.client.collections.{module}.PAGE_SIZE", 3)
+    monkeypatch.setattr("cacheservice.client.sync.generated.PAGE_SIZE", 3)
+    names = list("abcdefghi")
+    pairs = [(name, -number) for number, name in enumerate(names)]
+    session, board = make("hash", "session"), make("sorted_set", "board")
+    jobs, group = make("list", "jobs"), make("unsorted_set", "group")
+    for each in (session, board, jobs, group):
+        assert [element async for element in each] == []
+    for write in (session.set(dict(pairs)), board.add(dict(pairs)), jobs.push(*names), group.add(*names)):
+        await write
+    for each, expected in ((session, pairs), (board, pairs), (jobs, names), (group, names)):
+        assert [element async for element in each] == expected
+
+    seen: list[str] = []
+    async for member, _ in board:
+        seen.append(member)
+        await board.incr(member, 100)
+        await board.remove("a")
+    assert seen == names
+
+
+def test_a_test_of_membership_does_not_iterate() -> None:
+    with SyncClient("127.0.0.1:1") as cache, pytest.raises(TypeError):
+        assert "name" in cache.hash("session")  # type: ignore[operator]
 
 
 async def test_members_have_a_type(make: Callable[..., Any]) -> None:
@@ -221,6 +272,7 @@ async def test_mistakes_are_told(make: Callable[..., Any]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("routing", ["direct", "proxy"])
+@in_both_forms
 async def test_concurrent_writes_are_made_once_each(clients: Clients, routing: str) -> None:
     make = await clients.open(routing=routing)
     board, recent = make("sorted_set", "board"), make("list", "recent")
@@ -230,6 +282,7 @@ async def test_concurrent_writes_are_made_once_each(clients: Clients, routing: s
     assert sorted(await recent.range()) == list(range(3 * CALLERS))
 
 
+@in_both_forms
 async def test_one_caller_loads_a_collection_for_all(clients: Clients) -> None:
     """In one process and in others."""
     processes = [await clients.open(), await clients.open()]
@@ -250,6 +303,7 @@ async def test_one_caller_loads_a_collection_for_all(clients: Clients) -> None:
     assert loaded == ["feed"]
 
 
+@in_both_forms
 async def test_a_hash_whose_fields_have_all_expired_is_loaded(
     make: Callable[..., Any], clients: Clients
 ) -> None:
@@ -261,6 +315,7 @@ async def test_a_hash_whose_fields_have_all_expired_is_loaded(
     assert await fields.get("b") == 2
 
 
+@in_both_forms
 async def test_each_kind_can_be_loaded(make: Callable[..., Any], clients: Clients) -> None:
     """What is loaded is what others read afterwards."""
     for _ in range(2):
@@ -427,6 +482,7 @@ async def test_a_range_without_a_count_is_complete(make: Callable[..., Any], cli
     assert await board.get_or_load(clients.loader(lambda _: {})) == pairs
 
 
+@in_both_forms
 async def test_scores_are_exact(make: Callable[..., Any]) -> None:
     board, large = make("sorted_set", "board"), 2**53
     await board.add({"price": Decimal("19.99"), "large": large, "next": large + 2, "huge": 1e308})
@@ -439,6 +495,7 @@ async def test_scores_are_exact(make: Callable[..., Any]) -> None:
     assert await board.scores("large", "huge") == {"large": large, "huge": 1e308}
 
 
+@in_both_forms
 async def test_writing_nothing_is_no_error(make: Callable[..., Any]) -> None:
     board, session = make("sorted_set", "board"), make("hash", "session")
     jobs, group = make("list", "jobs"), make("unsorted_set", "group")
@@ -454,6 +511,7 @@ async def test_writing_nothing_is_no_error(make: Callable[..., Any]) -> None:
 
 
 @pytest.mark.slow
+@in_both_forms
 async def test_undecodable_elements_are_reported(make: Callable[..., Any], clients: Clients) -> None:
     raw = await clients.open(codec=None)
     await raw("list", "jobs").push(b"1", b"{", b"3", b"4")

@@ -224,6 +224,6 @@ async def test_a_copy_needs_terms_of_the_same_ring_and_cannot_be_changed(
         return pb.ListRangeResponse(elements=[b"a"], size=1, version=1, copy_terms=terms)
 
     for _attempt in range(3):
-        response = await read_collection(copies, KEY, pb.ListRangeRequest(key=KEY), send)
+        response = await read_collection(copies, KEY, pb.ListRangeRequest(key=KEY, unlimited=True), send)
         assert response.elements.pop() == b"a"
     assert len(sent) == calls
