@@ -43,6 +43,8 @@ from cacheservice.wire.status import from_call
 Key = Annotated[str, typer.Argument(help="The key.")]
 Raw = Annotated[bool, typer.Option("--raw", help="Do not decompress values that a client has compressed.")]
 
+_COUNTED_ROWS = 20
+"""On a terminal, `get` tells the number of elements if there are more than this."""
 _FLUSH = "flush --cluster-id ID"
 _SCAN_TIMEOUT_SECONDS = 60.0
 """Timeout of scans and invalidations, which visit every entry and may wait for unreachable nodes."""
@@ -86,6 +88,8 @@ def get(key: Key, raw: Raw = False, target: Target = DEFAULT_TARGET, json: Json 
         print_json({"key": key, "outcome": Outcome.HIT.value, **found.as_json()})
     elif found.rows:
         print("\n".join(found.lines("\t")))
+        if sys.stdout.isatty() and len(found.rows) > _COUNTED_ROWS:
+            print(f"({len(found.rows):,} elements)", file=sys.stderr)
     else:
         print(f"{key!r} is an empty {found.kind.replace('_', ' ')}", file=sys.stderr)
 
@@ -160,6 +164,7 @@ def _entry_facts(entry: EntryInfo) -> dict[str, str]:
     return {
         "type": "cached absence" if entry.absent else entry.collection.replace("_", " ") or "value",
         "size": pluralize(entry.size, "byte") + compressed,
+        **({"elements": f"{entry.element_count:,}"} if entry.collection else {}),
         "expires": f"{format_duration(entry.expired)} ago{stale}" if entry.expired else expires,
         "written": f"{format_duration(entry.age)} ago",
         "tags": ", ".join(map(printable, entry.tags)) or "(none)",
@@ -489,7 +494,9 @@ def _entry_json(entry: EntryInfo, content: bytes | Collection | None = None) -> 
         "stale_seconds": entry.stale,
         "load_seconds": entry.load,
         "tags": list(entry.tags),
-        **({"collection": entry.collection} if entry.collection else {}),
+        **(
+            {"collection": entry.collection, "element_count": entry.element_count} if entry.collection else {}
+        ),
         **(content.as_json() if isinstance(content, Collection) else {}),
         **(value_json(content) if isinstance(content, bytes) else {}),
     }

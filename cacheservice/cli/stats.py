@@ -168,7 +168,7 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
     _print_regions(found)
     if largest:
         print()
-        print_table(("big key", "bytes", "nodes"), [big.row() for big in largest])
+        print_table(("big key", "bytes", "elements", "nodes"), [big.row() for big in largest])
     if unsearched:
         print(f"\nthe big keys of {', '.join(unsearched)} are missing; `cacheservice bigkeys` waits longer")
     if any(response.slow_calls for response in found):
@@ -355,10 +355,12 @@ class BigKey(NamedTuple):
 
     key: str
     bytes: int
+    element_count: int
+    """0 for a plain value."""
     nodes: list[str]
 
-    def row(self) -> tuple[str, int, str]:
-        return self.key, self.bytes, ", ".join(self.nodes)
+    def row(self) -> tuple[str, int, int, str]:
+        return self.key, self.bytes, self.element_count, ", ".join(self.nodes)
 
 
 @with_tls_flags
@@ -379,17 +381,17 @@ def bigkeys(
     if json:
         print_json({"keys": [big._asdict() for big in largest], "silent": failures})
     else:
-        print_table(BigKey._fields, [big.row() for big in largest])
+        print_table(("key", "bytes", "elements", "nodes"), [big.row() for big in largest])
     exit_if_incomplete(failures)
 
 
 def merge_big_keys(found: Mapping[str, admin_pb2.BigKeysResponse], limit: int) -> list[BigKey]:
     """Merges the nodes' responses into the `limit` keys with the largest values, the largest first."""
-    sizes: dict[str, dict[str, int]] = {}
+    sizes: dict[str, dict[str, tuple[int, int]]] = {}
     for node_id, response in found.items():
         for big in response.keys:
-            sizes.setdefault(big.key, {})[node_id] = big.bytes
-    keys = [BigKey(key, max(nodes.values()), list(nodes)) for key, nodes in sizes.items()]
+            sizes.setdefault(big.key, {})[node_id] = big.bytes, big.element_count
+    keys = [BigKey(key, *max(nodes.values()), list(nodes)) for key, nodes in sizes.items()]
     return sorted(keys, key=lambda big: -big.bytes)[:limit]
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import zlib
 from base64 import b64encode
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from cacheservice.cli.output import printable
@@ -39,18 +40,19 @@ class Collection(NamedTuple):
 
 
 async def read_collection(client: Client, key: str, kind: str, *, raw: bool) -> Collection:
-    """Reads all elements. Raises WrongKind if the key holds another kind of entry by now."""
+    """Reads all elements, in pages. Raises WrongKind if the key holds another kind of entry by now."""
     if kind == "hash":
-        fields = (await client.hash(key).all()).items()
-        return Collection(kind, ("field", "value"), [(name, expand(data, raw=raw)) for name, data in fields])
-    if kind == "list":
+        fields = client.hash(key)
         return Collection(
-            kind, ("value",), [(expand(data, raw=raw),) for data in await client.list(key).range()]
+            kind, ("field", "value"), [(name, expand(data, raw=raw)) async for name, data in fields]
         )
+    if kind == "list":
+        return Collection(kind, ("value",), [(expand(data, raw=raw),) async for data in client.list(key)])
     if kind == "set":
-        members = await client.unsorted_set(key, str).members()
-        return Collection(kind, ("member",), [(member,) for member in sorted(members)])
-    return Collection(kind, ("member", "score"), list(await client.sorted_set(key, str).range()))
+        return Collection(kind, ("member",), [(member,) async for member in client.unsorted_set(key, str)])
+    pairs = [pair async for pair in client.sorted_set(key, str)]
+    pairs.sort(key=itemgetter(1))
+    return Collection(kind, ("member", "score"), list(pairs))
 
 
 def expand(data: bytes, *, raw: bool) -> bytes:

@@ -63,6 +63,7 @@ class _Pages(Generic[Value]):
             entry.collection,
             entry.held_bytes,
             entry.expired_seconds,
+            entry.element_count,
         )
 
 

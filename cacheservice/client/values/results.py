@@ -118,7 +118,7 @@ class EntryInfo(Generic[Value]):
 
     key: str
     size: int
-    """Size of the value as it was sent to the node, in bytes."""
+    """Size of the value as it was sent to the node, or of a collection in its memory, in bytes."""
     version: int
     ttl: float
     """Remaining time to live in seconds; 0 if the entry never expires, or is already stale."""
@@ -139,3 +139,5 @@ class EntryInfo(Generic[Value]):
     """Size of the value in the node's memory, in bytes: less than `size` if it is stored compressed."""
     expired: float = 0.0
     """Seconds since the entry expired, if it is kept to be served stale; otherwise 0."""
+    element_count: int = 0
+    """Number of a collection's members, fields or elements."""

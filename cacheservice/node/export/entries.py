@@ -8,7 +8,7 @@ from typing import NamedTuple
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.export.index import POINT_BYTES, sort_key
 from cacheservice.node.shard.compression import Compression
-from cacheservice.store import Entry, dead_before, unpack
+from cacheservice.store import Entry, contents_bytes, dead_before, unpack
 
 FRAMING_BYTES = 128
 
@@ -17,7 +17,7 @@ class Listed(NamedTuple):
     key: str
     entry: Entry
     held_bytes: int
-    """Stored size of the value."""
+    """Stored size of the value, with the contents of a large collection."""
     now: int
     """When the entry was read, as of Clock.now_ms."""
 
@@ -57,7 +57,8 @@ class EntryPage:
         self._room -= len(entry.value) if self.with_values else 0
         self.is_full = self.rows == self._max_rows or (self.rows > 0 and self._room < 0)
         if not self.is_full:
-            self.entries.append(Listed(key, entry, len(entry.value) - len(original) + len(stored), now))
+            held_bytes = len(entry.value) - len(original) + len(stored) + contents_bytes(stored)
+            self.entries.append(Listed(key, entry, held_bytes, now))
 
     def write_contents(self, _wall_ms: int, /) -> Iterable[int]:
         """Does nothing: collections are listed as they are stored."""

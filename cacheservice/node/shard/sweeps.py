@@ -9,10 +9,12 @@ from typing import NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.keys import namespace_of
+from cacheservice.node.collections.encoding import count_in
+from cacheservice.node.collections.stored import start_of
 from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import PartitionedStore, Store, Usage, dead_before
-from cacheservice.store.entry import contents_bytes, value_start
+from cacheservice.store.entry import contents_bytes, is_collection, value_start
 
 MAX_NAMESPACES = 10_000
 OTHERS = "*"
@@ -97,6 +99,13 @@ class Sweeps:
             largest = nlargest(limit, largest + [each for each in sizes if each[0] > least])
             await asyncio.sleep(0)
         return [(key, size) for size, key in largest]
+
+    def element_count(self, key: str) -> int:
+        """Returns the number of elements of the key's collection; 0 if it has none."""
+        packed = self._store.peek(key, self._clock.now_ms())
+        if packed is None or not is_collection(packed):
+            return 0
+        return count_in(packed, start_of(packed, value_start(packed)))
 
     async def largest_by_namespace(self, limit: int) -> dict[str, int]:
         """Returns the size in bytes of the largest value, for the `limit` namespaces where that is largest.

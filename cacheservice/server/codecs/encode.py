@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from cacheservice.node.collections.encoding import kind_at
+from cacheservice.node.collections.encoding import count_in, is_large, kind_at
 from cacheservice.node.collections.stored import own_expiry, start_of
 from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.operations import (
@@ -217,7 +217,7 @@ def _entry_info(key: str, entry: Entry, held_bytes: int, now: int, with_value: b
         kind = kind_at(value, 0)
     return pb.EntryInfo(
         key=key,
-        value_bytes=len(value),
+        value_bytes=held_bytes if kind and is_large(value, 0) else len(value),
         held_bytes=held_bytes,
         version=entry.version,
         ttl_seconds=max(0, expires - now) / 1_000 if expires else 0,
@@ -230,4 +230,5 @@ def _entry_info(key: str, entry: Entry, held_bytes: int, now: int, with_value: b
         absent=entry.absent,
         expired_seconds=max(1, now - entry.expires) / 1_000 if 0 < entry.expires <= now else 0,
         collection=kind,
+        element_count=count_in(value, 0) if kind else 0,
     )

@@ -160,9 +160,13 @@ class AdminServicer:
         )
 
     async def BigKeys(self, request: pb.BigKeysRequest, context: Context) -> pb.BigKeysResponse:
-        largest = await self._node.sweeps.largest(decode.keys_limit(request))
+        sweeps = self._node.sweeps
+        largest = await sweeps.largest(decode.keys_limit(request))
         return pb.BigKeysResponse(
-            keys=[pb.BigKey(key=key, bytes=size) for key, size in largest],
+            keys=[
+                pb.BigKey(key=key, bytes=size, element_count=sweeps.element_count(key))
+                for key, size in largest
+            ],
             ring_epoch=self._node.ring_epoch(),
         )
 

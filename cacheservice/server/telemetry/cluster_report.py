@@ -132,11 +132,13 @@ class ClusterReport:
 
     async def _search(self, members: list[Member]) -> None:
         """Finds the keys with the largest values of all nodes."""
-        sizes: dict[str, int] = {}
+        by_key: dict[str, admin_pb2.BigKey] = {}
         for found in await asyncio.gather(*map(self._big_keys_of, members)):
-            sizes.update((big.key, big.bytes) for big in found)
-        largest = sorted(sizes.items(), key=lambda item: -item[1])[:MAX_KEYS]
-        self._big_keys = [{"key": key, "bytes": size} for key, size in largest]
+            by_key.update((big.key, big) for big in found)
+        largest = sorted(by_key.values(), key=lambda big: -big.bytes)[:MAX_KEYS]
+        self._big_keys = [
+            {"key": big.key, "bytes": big.bytes, "element_count": big.element_count} for big in largest
+        ]
 
     async def _big_keys_of(self, member: Member) -> list[admin_pb2.BigKey]:
         request = admin_pb2.BigKeysRequest(limit=MAX_KEYS)

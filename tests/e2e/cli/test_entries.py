@@ -62,6 +62,17 @@ def test_collections_are_shown(key: str, text: str, elements: object) -> None:
         assert json.loads(cli(f"{command} {key} --json").stdout)["elements"] == elements
 
 
+def test_a_large_collection_has_its_true_size(cache: SyncClient) -> None:
+    members = [f"{number:0100}" for number in range(1_500)]
+    cache.unsorted_set("large", str).add(*members)
+    assert cli("get large").stdout.splitlines() == members
+    assert "elements 1,500\n" in cli("inspect large").stdout
+    entry = json.loads(cli("inspect large --json").stdout)
+    assert 150_000 < entry["bytes"] == entry["held_bytes"] < 250_000
+    big = json.loads(cli("bigkeys --json").stdout)["keys"][0]
+    assert (big["key"], big["bytes"], big["element_count"]) == ("large", entry["bytes"], 1_500)
+
+
 def test_compressed_values_are_expanded_unless_raw_or_damaged(cache: SyncClient) -> None:
     cache.set("page", LONG.encode())
     assert cli("get page").stdout == LONG

@@ -79,7 +79,7 @@ def test_the_largest_values_come_first_with_the_nodes_that_hold_them(target: tup
     assert [(big["key"], big["bytes"]) for big in found["keys"]] == [("big4", 5_000), ("big3", 4_000)]
     assert [sorted(big["nodes"]) for big in found["keys"]] == [["n1", "n2"]] * 2
     header, *rows = cli("bigkeys", "--limit", "1", *target).stdout.splitlines()
-    assert header.split() == ["key", "bytes", "nodes"]
+    assert header.split() == ["key", "bytes", "elements", "nodes"]
     assert [row.split()[:2] for row in rows] == [["big4", "5,000"]]
     assert json.loads(cli("stats", "--json", *target).stdout)["big_keys"]["keys"][:2] == found["keys"]
     assert rows[0].split() in map(str.split, cli("stats", *target).stdout.splitlines())
