@@ -915,19 +915,23 @@ class BigKey(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
+    ELEMENT_COUNT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     bytes: _builtins.int
     """Size of its value in bytes."""
+    element_count: _builtins.int
+    """As in EntryInfo; 0 for a plain value."""
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         bytes: _builtins.int = ...,
+        element_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "element_count", b"element_count", "key", b"key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2820,10 +2820,11 @@ class EntryInfo(_message.Message):
     EXPIRED_SECONDS_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     HELD_BYTES_FIELD_NUMBER: _builtins.int
+    ELEMENT_COUNT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     value_bytes: _builtins.int
-    """The value's length in bytes."""
+    """The value's length in bytes. For a collection, the memory of its elements."""
     version: _builtins.int
     """The version."""
     ttl_seconds: _builtins.float
@@ -2852,6 +2853,8 @@ class EntryInfo(_message.Message):
     """The value's size in the node's memory, in bytes: less than value_bytes if it is compressed. Always value_bytes
     for a caller that may not read all keys.
     """
+    element_count: _builtins.int
+    """The number of a collection's members, fields or elements, with expired fields that no write has removed yet."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""
@@ -2874,10 +2877,11 @@ class EntryInfo(_message.Message):
         expired_seconds: _builtins.float = ...,
         collection: _builtins.str = ...,
         held_bytes: _builtins.int = ...,
+        element_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "absent", b"absent", "age_seconds", b"age_seconds", "collection", b"collection", "expired_seconds", b"expired_seconds", "held_bytes", b"held_bytes", "idle_seconds", b"idle_seconds", "key", b"key", "load_seconds", b"load_seconds", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "absent", b"absent", "age_seconds", b"age_seconds", "collection", b"collection", "element_count", b"element_count", "expired_seconds", b"expired_seconds", "held_bytes", b"held_bytes", "idle_seconds", b"idle_seconds", "key", b"key", "load_seconds", b"load_seconds", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
     _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015

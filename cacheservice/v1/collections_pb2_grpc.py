@@ -169,7 +169,7 @@ class CollectionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def HashGet(self, request, context):
-        """Reads some fields of a hash, or all. Idempotent.
+        """Reads some fields of a hash, a page of them, or all. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -5429,7 +5429,7 @@ type EntryInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The value's length in bytes.
+	// The value's length in bytes. For a collection, the memory of its elements.
 	ValueBytes uint64 `protobuf:"varint,2,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
 	// The version.
 	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
@@ -5458,7 +5458,9 @@ type EntryInfo struct {
 	Collection string `protobuf:"bytes,14,opt,name=collection,proto3" json:"collection,omitempty"`
 	// The value's size in the node's memory, in bytes: less than value_bytes if it is compressed. Always value_bytes
 	// for a caller that may not read all keys.
-	HeldBytes     uint64 `protobuf:"varint,15,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
+	HeldBytes uint64 `protobuf:"varint,15,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
+	// The number of a collection's members, fields or elements, with expired fields that no write has removed yet.
+	ElementCount  uint32 `protobuf:"varint,19,opt,name=element_count,json=elementCount,proto3" json:"element_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5594,6 +5596,13 @@ func (x *EntryInfo) GetCollection() string {
 func (x *EntryInfo) GetHeldBytes() uint64 {
 	if x != nil {
 		return x.HeldBytes
+	}
+	return 0
+}
+
+func (x *EntryInfo) GetElementCount() uint32 {
+	if x != nil {
+		return x.ElementCount
 	}
 	return 0
 }
@@ -6354,7 +6363,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12%\n" +
-	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\"\xf3\x03\n" +
+	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\"\x98\x04\n" +
 	"\tEntryInfo\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vvalue_bytes\x18\x02 \x01(\x04R\n" +
@@ -6377,7 +6386,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"collection\x18\x0e \x01(\tR\n" +
 	"collection\x12\x1d\n" +
 	"\n" +
-	"held_bytes\x18\x0f \x01(\x04R\theldBytesB\b\n" +
+	"held_bytes\x18\x0f \x01(\x04R\theldBytes\x12#\n" +
+	"\relement_count\x18\x13 \x01(\rR\felementCountB\b\n" +
 	"\x06_value\"\xad\x01\n" +
 	"\fScanResponse\x124\n" +
 	"\aentries\x18\x01 \x03(\v2\x1a.cacheservice.v1.EntryInfoR\aentries\x12&\n" +

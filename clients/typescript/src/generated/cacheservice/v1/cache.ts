@@ -527,6 +527,7 @@ export interface EntryInfo {
   expiredSeconds: number;
   collection: string;
   heldBytes: bigint;
+  elementCount: number;
 }
 
 export interface ScanResponse {
@@ -6612,6 +6613,7 @@ function createBaseEntryInfo(): EntryInfo {
     expiredSeconds: 0,
     collection: "",
     heldBytes: 0n,
+    elementCount: 0,
   };
 }
 
@@ -6670,6 +6672,9 @@ export const EntryInfo: MessageFns<EntryInfo> = {
         throw new globalThis.Error("value provided for field message.heldBytes of type uint64 too large");
       }
       writer.uint32(120).uint64(message.heldBytes);
+    }
+    if (message.elementCount !== 0) {
+      writer.uint32(152).uint32(message.elementCount);
     }
     return writer;
   },
@@ -6807,6 +6812,14 @@ export const EntryInfo: MessageFns<EntryInfo> = {
             message.heldBytes = reader.uint64() as bigint;
             continue;
           }
+          case 19: {
+            if (tag !== 152) {
+              break;
+            }
+
+            message.elementCount = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -6841,6 +6854,7 @@ export const EntryInfo: MessageFns<EntryInfo> = {
     message.expiredSeconds = object.expiredSeconds ?? 0;
     message.collection = object.collection ?? "";
     message.heldBytes = (object.heldBytes !== undefined && object.heldBytes !== null) ? BigInt(object.heldBytes) : 0n;
+    message.elementCount = object.elementCount ?? 0;
     return message;
   },
 };
