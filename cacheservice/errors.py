@@ -29,7 +29,7 @@
     │   ├── WrongOwner          nodes disagree on the primary, and the hop limit is used up
     │   ├── TooFewReplicas      fewer nodes than min_replicas store the entry
     │   ├── TooFewMembers       the ring has fewer nodes than min_members, so nothing is served
-    │   ├── EntriesLost         an export is incomplete, because all copies of some entries are gone
+    │   ├── EntriesLost         an export is incomplete: some entries are gone, or `colocate` has changed
     │   ├── OutcomeUnknown      the operation may have been executed, but there was no response
     │   └── NotReady            the node is starting, stopping or cut off; another one can serve
     ├── DeadlineExceeded        the timeout has passed

@@ -20,6 +20,8 @@ RESERVED: Final = "\U0010ff00"
 DATABASE_MARK: Final = "@db"
 """Begins the namespaces of the Redis databases other than 0; see resp/database.py."""
 ESCAPED_MARK: Final = DATABASE_MARK + RESERVED
+DATABASE_0: Final = DATABASE_MARK + "0"
+"""Stands for all keys of database 0 among colocated namespaces."""
 DATABASE_0_TAG: Final = ""
 """Stands for all keys of database 0 in an invalidation between nodes or regions. No real tag is empty."""
 

@@ -32,6 +32,8 @@ MAX_WHOLE_READ: Final = 100_000
 MAX_EDITED_ELEMENTS: Final = MAX_BATCH
 """Maximum number of scattered elements that one operation changes in a large collection."""
 MAX_EXPORT_PARTITIONS: Final = 4_096
+MAX_COLOCATED: Final = 32
+"""Maximum number of namespaces that a node colocates."""
 MAX_TTL_SECONDS: Final = 315_360_000.0
 """Maximum time to live: ten years."""
 MIN_PERIOD_SECONDS: Final = 0.001

@@ -2,10 +2,12 @@
 
 Karger et al., "Consistent Hashing and Random Trees", STOC 1997. The ring depends on the members alone, so all
 nodes and clients that know the same members compute the same ring. Token j of a node is xxh3_64 of
-"{node_id}#{j}". The position of a key is xxh3_64 of its hash tag, or of the whole key if it has none.
+"{node_id}#{j}". The position of a key is xxh3_64 of its hash tag, or of the whole key if it has none. All
+keys of a *colocated* namespace have the position of its name instead.
 
-The number of tokens for each unit of weight and the replication factor are attributes of each member, so that
-both can be changed node by node. The highest replication factor among the members applies.
+The number of tokens for each unit of weight, the replication factor and the colocated namespaces are
+attributes of each member, so that they can be changed node by node. The highest replication factor among the
+members applies, and a namespace is colocated if any member says so.
 """
 
 from __future__ import annotations
@@ -13,11 +15,13 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
+
+from cacheservice.keys import DATABASE_0, is_in_database_0
 
 DEFAULT_VIRTUAL_NODES = 256
 DEFAULT_REPLICATION_FACTOR = 2
@@ -27,6 +31,7 @@ _SLOT_SHIFT: Final = 64 - 14
 _MAX_GROUPS = 1 << 16
 _UNRESOLVED: Final = 0
 _MIXED: Final = 1
+NOT_COLOCATED: Final[frozenset[str]] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -43,6 +48,7 @@ class RingMember:
     failure_domain: str = ""
     virtual_nodes: int = 0
     replication_factor: int = 0
+    colocated: tuple[str, ...] = ()
 
 
 class _Table:
@@ -97,7 +103,9 @@ class Ring:
         """Virtual nodes per unit of weight; the highest value if the members differ."""
         self.replication_factor = max((factor for _, factor in stated), default=replication_factor)
         """How many nodes hold each key, if there are as many failure domains."""
-        self.epoch = _epoch(self.members, stated)
+        self.colocated = frozenset([name for member in self.members for name in member.colocated])
+        """The namespaces whose keys all have the same owners. DATABASE_0 stands for that database's keys."""
+        self.epoch = _epoch(self.members, stated, self.colocated)
         points = sorted(
             (xxh3_64_intdigest(f"{member.node_id}#{j}".encode()), index)
             for index, member in enumerate(self.members)
@@ -124,7 +132,7 @@ class Ring:
         enough. After the primary, nodes in zones that are not used yet come before others.
         """
         table = self._tables.get(count) or self._table(count)
-        return table.groups[table.slots[slot_of(key)]] or self._resolve(table, key, count)
+        return table.groups[table.slots[slot_of(key, self.colocated)]] or self._resolve(table, key, count)
 
     def owns(self, node_id: str, keys: Collection[str]) -> bool:
         """Whether the node is the primary of all the keys."""
@@ -138,7 +146,7 @@ class Ring:
         table = self._tables.get(count) or self._table(count)
         slots, groups = table.slots, table.groups
         for key in keys:
-            owners = groups[slots[slot_of(key)]] or self._resolve(table, key, count)
+            owners = groups[slots[slot_of(key, self.colocated)]] or self._resolve(table, key, count)
             if node_id not in owners:
                 return False
         return True
@@ -171,7 +179,7 @@ class Ring:
         """Finds the key's owners by binary search, and caches them if its whole hash slot shares them."""
         if not self._tokens:
             return ()
-        position = position_of(key)
+        position = position_of(key, self.colocated)
         start = self._start(position)
         found = table.by_token[start]
         if found is None:
@@ -212,6 +220,13 @@ class Ring:
                 domains.add(domain)
         return tuple(self.members[index].node_id for index in chosen[:count])
 
+    def among(self, node_ids: Collection[str]) -> Ring:
+        """Returns the ring of the members with these ids, in which keys keep their positions."""
+        members = [each for each in self.members if each.node_id in node_ids]
+        if members and not self.colocated.issubset([name for each in members for name in each.colocated]):
+            members[0] = replace(members[0], colocated=tuple(sorted(self.colocated)))
+        return shared_ring(tuple(members))
+
     def shares(self) -> dict[str, float]:
         """Share of the hash space that each node owns; the shares add up to 1."""
         shares = dict.fromkeys((member.node_id for member in self.members), 0.0)
@@ -232,25 +247,37 @@ def shared_ring(members: tuple[RingMember, ...]) -> Ring:
     return _cached_ring(members)
 
 
-def position_of(key: str) -> int:
-    """Returns the position of the key in every ring, from 0 to 2**64 - 1."""
-    return xxh3_64_intdigest(_hashed_part(key))
+def position_of(key: str, colocated: frozenset[str] = NOT_COLOCATED) -> int:
+    """Returns the key's position in every ring with these colocated namespaces, from 0 to 2**64 - 1."""
+    return xxh3_64_intdigest(placement_tag(key, colocated).encode())
 
 
 def position_bytes(key: bytes) -> bytes:
-    """Returns the position of a key in UTF-8 as 8 bytes, the most significant first."""
-    return xxh3_64_digest(_hashed_part(key.decode()) if ord("{") in key else key)
+    """Returns the position of a key in UTF-8 as 8 bytes, the most significant first; without colocation."""
+    return xxh3_64_digest(hash_tag(key.decode()).encode() if ord("{") in key else key)
 
 
-def slot_of(key: str) -> int:
-    """Returns the slot of the hash space that the key is in, from 0 to SLOTS - 1; the same in all rings."""
+def slot_of(key: str, colocated: frozenset[str]) -> int:
+    """Returns the slot of the hash space that the key is in, from 0 to SLOTS - 1."""
     # The first 14 bits of the position. An integer with all 64 takes longer, and is hardly ever needed.
-    digest = xxh3_64_digest(_hashed_part(key) if "{" in key else key.encode())
+    digest = xxh3_64_digest((placement_tag(key, colocated) if colocated or "{" in key else key).encode())
     return digest[0] << 6 | digest[1] >> 2
 
 
-def _hashed_part(key: str) -> bytes:
-    return (hash_tag(key) if "{" in key else key).encode()
+def placement_tag(key: str, colocated: frozenset[str]) -> str:
+    """Returns the text whose hash is the key's position: its colocated namespace, or else its hash tag."""
+    if colocated and (name := colocated_in(key, colocated)):
+        return name
+    return hash_tag(key) if "{" in key else key
+
+
+def colocated_in(key: str, colocated: frozenset[str]) -> str:
+    """Returns the key's namespace among these, or "". Database 0 includes the namespaces within it."""
+    if DATABASE_0 in colocated and is_in_database_0(key):
+        return DATABASE_0
+    colon = key.find(":")
+    name = key[:colon] if colon > 0 else ""
+    return name if name in colocated else ""
 
 
 def hash_tag(key: str) -> str:
@@ -262,7 +289,7 @@ def hash_tag(key: str) -> str:
     return key[opening + 1 : closing] if closing > opening + 1 else key
 
 
-def _epoch(members: tuple[RingMember, ...], stated: list[tuple[int, int]]) -> int:
+def _epoch(members: tuple[RingMember, ...], stated: list[tuple[int, int]], colocated: frozenset[str]) -> int:
     """Hashes the members into the ring's epoch; 0 for an empty ring.
 
     `stated` has the number of virtual nodes and the replication factor of each member.
@@ -275,4 +302,5 @@ def _epoch(members: tuple[RingMember, ...], stated: list[tuple[int, int]]) -> in
         for m in members
     ]
     common = f"{stated[0][0]}" if len(set(stated)) == 1 else f"{stated}"
+    common += "".join([f",{len(name)}:{name}" for name in sorted(colocated)])
     return xxh3_64_intdigest(f"{common};{';'.join(described)}".encode()) or 1

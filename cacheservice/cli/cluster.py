@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import os
 import shutil
 import signal
@@ -25,6 +26,8 @@ from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE
 
 HOST = "127.0.0.1"
 
+_COLOCATED_DATABASE = 15
+"""The last one, because caches tend to use the first ones, and should be spread over the nodes."""
 _HTTP_PORT_OFFSET = 10
 _SLOW_SECONDS = 30.0
 _READY_SECONDS = 600.0
@@ -130,13 +133,15 @@ async def _run(nodes: list[ChildNode], max_memory: str) -> bool:
 
 
 async def _spawn(node: ChildNode, seeds: str, max_memory: str, log: BinaryIO) -> asyncio.subprocess.Process:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
+    environment[f"{ENV_PREFIX}NAMESPACES"] = json.dumps({f"@db{_COLOCATED_DATABASE}": {"colocate": True}})
     return await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "cacheservice", "serve"),
         *("--node-id", node.node_id, "--listen", node.address, "--seeds", seeds),
         *("--cluster-id", node.cluster_id, "--max-memory", max_memory),
         *("--http-listen", node.http_address, "--http-keys", "shown"),
         *("--redis-listen", f"{HOST}:{node.redis_port}", "--redis-scripts", "true"),
-        env={name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)},
+        env=environment,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=log,
         stderr=log,
@@ -227,6 +232,7 @@ Status page: http://{first.http_address}
   Write a value:                            {command} set user:1 Ada{target}
   Read it:                                  {command} get user:1{target}
   Read it with a Redis client:              redis-cli -p {first.redis_port} get user:1
+  Keep a job queue in a colocated database: redis://{HOST}:{first.redis_port}/{_COLOCATED_DATABASE}
   List the gRPC services:                   grpcurl -plaintext {first.address} list
   Crash a node:                             kill -9 {nodes[-1].process_id}
 

@@ -25,6 +25,7 @@ from cacheservice.cli.connecting import (
     AllNodes,
     exit_if_incomplete,
     exit_without_results,
+    fetch_topology,
     open_client,
     query_all_nodes,
     with_tls_flags,
@@ -46,6 +47,7 @@ from cacheservice.cli.status import print_problems, status_of_targets
 from cacheservice.cli.tables import FoldedTable, build_table, console_for_tables, print_table
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import CacheServiceError
+from cacheservice.ring import colocated_in
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.status import ClusterStatus
 from cacheservice.v1 import admin_pb2
@@ -63,6 +65,7 @@ _UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
 _NAMESPACES_SHOWN = 10
 _BIG_KEYS_SHOWN = 5
 _CALLER_COLUMNS = ("caller", "hits", "misses", "hit ratio", "database time saved")
+_COLOCATED_COLUMNS = ("colocated", "primary", "replicas", "entries", "bytes", "of its memory", "of its reads")
 _REGION_COLUMNS = ("region", "node", "state", "lag, s", "queued", "sent", "received", "gaps")
 _SLOW_CALLS_PER_REASON = 5
 """Maximum number of slow calls that are shown for each reason."""
@@ -139,6 +142,7 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
     nodes = [_as_dict(response) for response in found]
     hits, misses = sum(response.hits for response in found), sum(response.misses for response in found)
     hit_ratio = hits / (hits + misses) if hits + misses else None
+    colocated = colocated_usage(run(fetch_topology(target)), found)
     if json:
         big_keys = {"keys": [big._asdict() for big in largest], "unsearched": unsearched}
         print_json(
@@ -146,6 +150,7 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
                 "nodes": nodes,
                 "hit_ratio": hit_ratio,
                 "big_keys": big_keys,
+                **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
                 "silent": failures,
                 **status.as_json(),
             }
@@ -165,6 +170,12 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
     if any(usage.caller for response in found for usage in response.callers):
         print()
         print_table(_CALLER_COLUMNS, _caller_rows(found))
+    if colocated:
+        print()
+        print_table(_COLOCATED_COLUMNS, [each.row() for each in colocated])
+        print(
+            "A colocated namespace has only the memory and the core of its primary, however many nodes run."
+        )
     _print_regions(found)
     if largest:
         print()
@@ -176,6 +187,38 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
         print_table(SLOW_CALL_COLUMNS, slow_call_rows(found, _SLOW_CALLS_PER_REASON))
     print(f"overall hit ratio: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
     exit_if_incomplete(failures)
+
+
+class Colocated(NamedTuple):
+    """A colocated namespace, and what it takes of its primary. The shares are from 0 to 1."""
+
+    namespace: str
+    primary: str
+    replicas: tuple[str, ...]
+    entries: int
+    bytes: int
+    memory_share: float
+    read_share: float
+
+    def row(self) -> tuple[str, ...]:
+        counts = f"{self.entries:,}", f"{self.bytes:,}", f"{self.memory_share:.0%}", f"{self.read_share:.0%}"
+        return self.namespace, self.primary, ", ".join(self.replicas) or "-", *counts
+
+
+def colocated_usage(topology: Topology, found: Sequence[StatsResponse]) -> list[Colocated]:
+    """Returns the colocated namespaces whose primaries have responded."""
+    ring, by_node = ring_of(topology), {response.node_id: response for response in found}
+    colocated = []
+    for name in sorted(ring.colocated):
+        primary, *replicas = ring.owners(f"{name}:", ring.replication_factor)
+        if primary in by_node and colocated_in(f"{name}:", ring.colocated) == name:
+            everything, max_bytes = by_node[primary].namespaces, by_node[primary].max_bytes
+            own = [each for each in everything if colocated_in(f"{each.namespace}:", ring.colocated) == name]
+            entries, size = sum(each.entries for each in own), sum(each.bytes for each in own)
+            reads, all_reads = (sum(each.hits + each.misses for each in some) for some in (own, everything))
+            shares = size / max_bytes, reads / (all_reads or 1)
+            colocated.append(Colocated(name, primary, tuple(replicas), entries, size, *shares))
+    return colocated
 
 
 def _print_regions(found: Sequence[StatsResponse]) -> None:

@@ -73,6 +73,8 @@ class Member:
     candidate_since: int = 0
     """Start time of the member's process (for a worker, its parent), in microseconds since 1970. 0 once the
     process has taken over the id from another. See `rank`."""
+    colocated: tuple[str, ...] = ()
+    """The namespaces that the member's settings colocate, sorted."""
 
     @property
     def rank(self) -> tuple[int, int, str]:
@@ -124,9 +126,9 @@ class Member:
             return self.incarnation > other.incarnation
         return self._tie_break() > other._tie_break()
 
-    def _tie_break(self) -> tuple[int, int, int, str, int, str, str, int, int, int, int]:
+    def _tie_break(self) -> tuple[int, int, int, str, int, str, str, int, int, tuple[str, ...], int, int]:
         rest = (self.state, self.phase, self.absences, self.zone, self.weight, self.version)
-        placement = (self.failure_domain, self.virtual_nodes, self.replication_factor)
+        placement = (self.failure_domain, self.virtual_nodes, self.replication_factor, self.colocated)
         return (*rest, *placement, self.protocol, self.snapshot)
 
     def with_state(self, state: State) -> Member:

@@ -274,6 +274,8 @@ class Node:
     def set_view(self, view: ClusterView) -> None:
         """Passes a change of the gossip membership on to routing, load limits and the agreement."""
         self.shard.load_limits.ring_changed(view.ring, self.node_id)
+        if not self.ownership.term:
+            self.shard.colocation.adopt({}, view.ring.colocated)
         self.peers.view = view
         self.ownership.count_members()
         self.router.ring_changed(view.ring)

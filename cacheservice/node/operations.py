@@ -215,7 +215,7 @@ class ValueJoin(Protocol):
 
 
 class ReadCollection(Record):
-    """A read of one collection, or of several with the same hash tag."""
+    """A read of one collection, or of several that are together; see shard/colocation.py."""
 
     def __init__(
         self,
@@ -289,7 +289,7 @@ Run: TypeAlias = Callable[[Any], list[bytes]]
 
 
 class Transaction(Write):
-    """A function that reads and writes keys with one hash tag atomically. Without `writes`, it is a read."""
+    """A function that atomically reads and writes keys that are together. Without `writes`, it is a read."""
 
     def __init__(self, reads: dict[str, None], writes: dict[str, None], run: Run, request: Any) -> None:
         self.reads = reads

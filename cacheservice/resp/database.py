@@ -17,6 +17,7 @@ from cacheservice.errors import (
     NamespaceFull,
     PermissionDenied,
     WrongKind,
+    format_key,
 )
 from cacheservice.keys import (
     DATABASE_MARK,
@@ -29,10 +30,12 @@ from cacheservice.keys import (
 from cacheservice.limits import MAX_EDITED_ELEMENTS, MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.stored import StoredCollection
+from cacheservice.node.shard.colocation import TOGETHER
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import slices
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply, encode
 from cacheservice.resp.table import lookup
+from cacheservice.ring import hash_tag
 
 DATABASES: Final = 16
 CPU_SECONDS = 0.3
@@ -41,6 +44,7 @@ CPU_SECONDS = 0.3
 An uncompiled node needs 0.2 s for a pipeline of 3,000 HSET. A node that pauses for half a second is excluded.
 """
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 _LOOKUPS_PER_CHECK: Final = 8
 """Reading the CPU time is a system call, which a command on one key does not need."""
 
@@ -75,12 +79,33 @@ def _qualified(number: int, text: str) -> str:
     return ESCAPED_MARK + text[len(DATABASE_MARK) :] if text.startswith(DATABASE_MARK) else text
 
 
+def how_to_colocate(number: int) -> str:
+    """Returns the end of an error that a colocated database would not have."""
+    return f'set colocate = true in [namespaces."{DATABASE_MARK}{number}"] on the nodes'
+
+
+def cross_slot(number: int, first: str, other: str) -> str:
+    """Returns the error for two keys that a client of a database may not use together."""
+    if hash_tag(first) == hash_tag(other):
+        return (
+            f"{CROSS_SLOT}: {format_key(first)} and {format_key(other)} are in different namespaces, and "
+            "colocate = true for one of them overrides their hash tag"
+        )
+    return (
+        f"{CROSS_SLOT}: {format_key(first)} has the hash tag {format_key(hash_tag(first))}, and "
+        f"{format_key(other)} has {format_key(hash_tag(other))}. Give them a common one, "
+        f"as in {{user1}}:a and {{user1}}:b, or {how_to_colocate(number)}"
+    )
+
+
 def error_reply(error: CacheServiceError) -> Error:
     """Converts a node's error to a reply, with Redis's code if it has one."""
     if isinstance(error, WrongKind):
         return Error(WRONG_TYPE)
     if isinstance(error, PermissionDenied):
         return Error(f"NOPERM {error.message}")
+    if error.metadata.get("bound") == TOGETHER:
+        return Error(f"{CROSS_SLOT}: {error.message}")
     return Error(f"{'OOM' if isinstance(error, NamespaceFull) else 'ERR'} {error.message}")
 
 

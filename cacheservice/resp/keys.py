@@ -22,8 +22,8 @@ TYPE_NAMES: Final = {
     "set": "set",
 }
 """Redis's name for each `Keyspace.kind`."""
-NOT_ATOMIC: Final = "Atomic only for keys with one hash tag."
-ONE_TAG: Final = "The keys must have one hash tag."
+NOT_ATOMIC: Final = "Atomic only for keys with one hash tag, or colocated ones."
+ONE_TAG: Final = "The keys must have one hash tag, or be colocated."
 NO_SUCH_KEY: Final = "ERR no such key"
 BUSY_KEY: Final = "BUSYKEY Target key name already exists."
 _DUMP_HEADER: Final = re.compile(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from cacheservice.node.shard.colocation import Colocation
 from cacheservice.resp.database import key_of
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply
 from cacheservice.resp.table import lookup, names_in
 from cacheservice.resp.transaction import check_command_count
-from cacheservice.ring import hash_tag
 
 MAX_PARTS: Final = 100_000
 PART_BYTES: Final = 600
@@ -37,13 +37,14 @@ def _is_blind(args: list[bytes]) -> bool:
 
 
 class Split:
-    """The commands as one transaction for each hash tag, and the way to reassemble their replies."""
+    """The commands as one transaction for each hash tag or colocated namespace, and their joined replies."""
 
-    def __init__(self, commands: list[list[bytes]], database: int) -> None:
+    def __init__(self, commands: list[list[bytes]], database: int, colocation: Colocation) -> None:
         self.groups: list[list[list[bytes]]] = []
         self._commands = commands
         self._group_of: dict[str, int] = {}
         self._database = database
+        self._colocation = colocation
         self._places: list[list[tuple[int, int]]] = []
         self._unplaced = [_part_count(args) for args in commands]
         self.part_count = sum(self._unplaced)
@@ -68,7 +69,8 @@ class Split:
     def _add(self, args: list[bytes]) -> tuple[int, int]:
         found = lookup(args)
         names = names_in(args, found.writes) or names_in(args, found.reads) or [b""]
-        group = self._group_of.setdefault(hash_tag(key_of(self._database, names[0])), len(self.groups))
+        tag = self._colocation.tag_of(key_of(self._database, names[0]))
+        group = self._group_of.setdefault(tag, len(self.groups))
         if group == len(self.groups):
             self.groups.append([])
         self.groups[group].append(args)

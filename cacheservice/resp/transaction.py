@@ -6,16 +6,15 @@ import secrets
 from itertools import count
 from typing import Final
 
-from cacheservice.errors import format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.counters import format_integer
 from cacheservice.node.operations import Transaction
+from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import hashes, keys, lists, scripting, sets, sorted_sets, strings
-from cacheservice.resp.database import Database, key_of
+from cacheservice.resp.database import Database, cross_slot, key_of
 from cacheservice.resp.protocol import Error, encode
 from cacheservice.resp.table import lookup, names_in
-from cacheservice.ring import hash_tag
 
 COMMAND_MODULES: Final = [strings, keys, hashes, lists, sets, sorted_sets, scripting]
 """Importing these modules fills the table of commands."""
@@ -27,7 +26,7 @@ _REQUEST_IDS: Final = count(1 + secrets.randbits(61))
 
 
 class CrossSlot(Error):
-    """The keys of a transaction have different hash tags, and so may have different primaries."""
+    """The keys of a transaction are neither colocated nor of one hash tag, so their primaries may differ."""
 
 
 class Request:
@@ -76,9 +75,15 @@ class Request:
 
 
 def build(
-    commands: list[list[bytes]], version: int, database: int, watched: dict[str, int] | None = None
+    commands: list[list[bytes]],
+    version: int,
+    database: int,
+    watched: dict[str, int] | None = None,
+    colocation: Colocation | None = None,
 ) -> Transaction:
-    """Returns the operation that runs the commands atomically. Raises Error, which may be a CrossSlot.
+    """Returns the operation that runs the commands atomically. Raises Error.
+
+    With `colocation`, keys that are not together raise CrossSlot. Their primary refuses them in any case.
 
     Its response has each command's reply, encoded in RESP `version`, and then `Database.messages`. It is
     empty if a `watched` key no longer has its `Keyspace.watch_state`. Without commands, it has these states,
@@ -95,7 +100,7 @@ def build(
         _declare(writes, database, names_in(args, found.writes))
     operation = Transaction(reads, writes, request.run, request)
     if len(operation.keys) > 1:
-        _check_keys(operation.keys)
+        _check_keys(operation.keys, database, colocation)
     check_command_count(commands)
     if writes:
         operation.request_id = next(_REQUEST_IDS)
@@ -104,7 +109,7 @@ def build(
 
 def check_command_count(commands: list[list[bytes]]) -> None:
     if len(commands) > MAX_BATCH:
-        raise Error(f"ERR a transaction must have at most {MAX_BATCH} commands for one hash tag")
+        raise Error(f"ERR a transaction must have at most {MAX_BATCH} commands on keys that are together")
 
 
 def _declare(declared: dict[str, None], database: int, names: list[bytes]) -> None:
@@ -114,14 +119,9 @@ def _declare(declared: dict[str, None], database: int, names: list[bytes]) -> No
         declared[key_of(database, name)] = None
 
 
-def _check_keys(declared: list[str]) -> None:
-    first = declared[0]
-    for key in declared:
-        if hash_tag(key) != hash_tag(first):
-            raise CrossSlot(
-                f"CROSSSLOT Keys in request don't hash to the same slot: {format_key(first)} has the hash "
-                f"tag {format_key(hash_tag(first))}, and {format_key(key)} has {format_key(hash_tag(key))}. "
-                "Give them a common one, as in {user1}:a and {user1}:b"
-            )
+def _check_keys(declared: list[str], database: int, colocation: Colocation | None) -> None:
+    apart = None if colocation is None else colocation.first_apart(declared[0], declared)
+    if apart is not None:
+        raise CrossSlot(cross_slot(database, declared[0], apart))
     if len(declared) > MAX_BATCH:
         raise Error(f"ERR a transaction must have at most {MAX_BATCH} keys")

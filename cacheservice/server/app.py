@@ -166,6 +166,7 @@ class NodeServer:
             protocol=PROTOCOL,
             snapshot=self._snapshots.restorer.snapshot_ms,
             candidate_since=self._started_us,
+            colocated=settings.colocated,
         )
         core = Membership(local, MembershipConfig(settings.cluster_id), random.Random(), clock.now_ms())
         self._core = core

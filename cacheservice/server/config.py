@@ -35,7 +35,8 @@ from pydantic_settings import (
     TomlConfigSettingsSource,
 )
 
-from cacheservice.limits import MAX_TTL_SECONDS
+from cacheservice.keys import DATABASE_0, is_in_database_0
+from cacheservice.limits import MAX_COLOCATED, MAX_TTL_SECONDS
 from cacheservice.util.address import is_wildcard, join_address, split_address
 from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.util.setting_names import ENV_PREFIX
@@ -190,6 +191,9 @@ class NamespaceSettings(InheritedSettings):
     namespace whose consistency is not the node's always has a share, by default 0.1."""
     regions: RegionMode = "local"
     """What a write does in the other regions: nothing, remove the key, or store the value."""
+    colocate: bool = False
+    """Whether all keys of the namespace have the same primary and replicas, so that any command, transaction
+    or script can use any of them. It then has one node's memory and core. "@db0" stands for database 0."""
 
     @model_validator(mode="after")
     def _check_consistency(self) -> NamespaceSettings:
@@ -390,8 +394,8 @@ class Settings(InheritedSettings, BaseSettings):
     the oldest are deleted, but never the newest."""
     namespaces: dict[str, NamespaceSettings] = {}
     """Settings of individual namespaces: [namespaces.NAME] in the TOML file, JSON in the environment.
-    A namespace can have share, regions, and the settings from policy to settle_seconds. It inherits every
-    setting that it leaves out from the top level."""
+    A namespace can have share, regions, colocate, and the settings from policy to settle_seconds. It inherits
+    every setting that it leaves out from the top level."""
     region: Name = Field("", validate_default=False)
     """Name of this cluster's region, by which the other regions know it."""
     regions: dict[Name, RegionSettings] = {}
@@ -442,6 +446,7 @@ class Settings(InheritedSettings, BaseSettings):
             raise ValueError("the names of namespaces must not be empty or contain ':'")
         _check_strict(self)
         _check_journal(self)
+        _check_colocation(self)
         _check_transport(self)
         _check_regions(self)
         if sum(self.shares.values()) > MAX_SHARES:
@@ -509,6 +514,11 @@ class Settings(InheritedSettings, BaseSettings):
     def strict_namespaces(self) -> list[str]:
         """Names of the strict namespaces; "" stands for all without settings of their own."""
         return [name for name in ("", *self.namespaces) if self.is_strict(name)]
+
+    @property
+    def colocated(self) -> tuple[str, ...]:
+        """Names of the colocated namespaces, sorted."""
+        return tuple(sorted(name for name, namespace in self.namespaces.items() if namespace.colocate))
 
     @property
     def shares(self) -> dict[str, float]:
@@ -683,6 +693,33 @@ def _check_journal(settings: Settings) -> None:
     if not 0 < settings.snapshot_seconds <= MAX_JOURNAL_SNAPSHOT_SECONDS:
         bound = f"above 0 and at most {MAX_JOURNAL_SNAPSHOT_SECONDS}"
         raise ValueError(f"{name} needs snapshot_seconds {bound}, got {settings.snapshot_seconds:g}")
+
+
+def _check_colocation(settings: Settings) -> None:
+    """Bounds the names, which travel with gossip. Keys with different guarantees cannot be used together."""
+    colocated = settings.colocated
+    if len(colocated) > MAX_COLOCATED or any(len(name) > MAX_NAME_LENGTH for name in colocated):
+        raise ValueError(
+            f"at most {MAX_COLOCATED} namespaces can have colocate, "
+            f"with names of at most {MAX_NAME_LENGTH} characters"
+        )
+    if DATABASE_0 in settings.namespaces and settings.namespaces[DATABASE_0].model_fields_set - {"colocate"}:
+        raise ValueError(
+            f"namespaces.{DATABASE_0} can have only colocate: the keys of database 0 have the settings of "
+            "their own namespaces, or of the top level"
+        )
+    top_level = settings.namespace()
+    for name in settings.namespaces if DATABASE_0 in colocated else ():
+        namespace = settings.namespace(name)
+        differs = namespace.consistency != top_level.consistency or (
+            namespace.consistency != "strict"
+            and (namespace.journal == "write") != (top_level.journal == "write")
+        )
+        if differs and is_in_database_0(name):
+            raise ValueError(
+                f"namespaces.{DATABASE_0}.colocate contradicts namespaces.{name}, which is in database 0 and "
+                "differs from the top level in consistency or journal = 'write'. Colocate another database"
+            )
 
 
 def _check_transport(settings: Settings) -> None:

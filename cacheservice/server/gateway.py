@@ -34,6 +34,7 @@ from cacheservice.node.operations import (
     Transaction,
     TransactionResult,
 )
+from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind
@@ -60,6 +61,7 @@ __all__ = [
     "TO_LOAD",
     "BudgetedTable",
     "Caller",
+    "Colocation",
     "Deferred",
     "Delete",
     "Errors",
@@ -129,6 +131,8 @@ class Gateway:
         """Whether `load_wait_ms` is above 0 for any key."""
         self.budgets: Budgets = node.shard.budgets
         """The memory that callers share. A front end adds a budget for each of its own tables."""
+        self.colocation: Colocation = node.shard.colocation
+        """Tells which keys a transaction may use together."""
         self.compresses: bool = node.shard.compression.is_on
         """Whether any namespace stores its values compressed."""
 

@@ -22,6 +22,18 @@ JSON_VALUES: list[Any] = [
 ]
 
 _HASH_TAGS = ["a", "{a}", "x{a}y{b}", "{}a", "{}{a}", "{a", "}a{", "}{a}", "{{a}}", "é世🙂", "é{世}🙂"]
+_NAMESPACED = [
+    "user",
+    "users:1",
+    ":user:1",
+    "x{y}:a",
+    "@db",
+    "@db0:a",
+    "@db1:a",
+    "@db1:{b}",
+    "@db10:a",
+    "@db\U0010ff001:a",
+]
 _LENGTHS = [3, 4, 8, 9, 16, 17, 32, 33, 64, 65, 96, 97, 128, 129, 240, 241, 1_024]
 """The key lengths at which XXH3 changes its method."""
 
@@ -48,6 +60,14 @@ def ring_vectors() -> dict[str, list[Any]]:
                 {"state": "MEMBER_STATE_LEFT"},
                 {},
             ),
+            _ring(
+                "colocated namespaces",
+                {"colocated": ["@db1", "user"]},
+                {"colocated": ["cart", "x{y}"]},
+                {"colocated": ["@db0"], "state": "MEMBER_STATE_DEAD"},
+                *[{}] * 3,
+            ),
+            _ring("colocated database 0", {"colocated": ["@db0", "@db1", "user"]}, *[{}] * 4),
         ],
     }
 
@@ -61,6 +81,7 @@ def _ring(name: str, *members: dict[str, Any], copies: int = 2) -> dict[str, Any
     topology.ring_epoch = ring.epoch
     # The first three keys are exactly at a token, and so belong to the next one.
     keys = ["n0#0", "n1#0", "n2#0", "cart:{user:1}", *(f"user:{number}" for number in range(20))]
+    keys += _NAMESPACED if ring.colocated else []
     owners = {key: ring.owners(key, copies) for key in keys}
     return {"name": name, "topology": MessageToDict(topology), "owners": owners}
 

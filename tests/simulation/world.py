@@ -125,6 +125,7 @@ class SimNode(DirectTransport):
             virtual_nodes=world.virtual_nodes,
             replication_factor=world.replication_factor,
             snapshot=world.disks.snapshot_ms(node_id),
+            colocated=world.colocated,
         )
         self.core = Membership(local, config, Random(world.rng.random()), clock.now_ms())
         self.views = ViewBuilder(world.virtual_nodes, world.replication_factor)
@@ -418,6 +419,8 @@ class World:
     min_members = 0
     join_seconds = JOIN_SECONDS
     initial_pods: tuple[str, ...] = ()
+    colocated: tuple[str, ...] = ()
+    """The colocated namespaces of the nodes that are started from now on."""
 
     def __init__(
         self,

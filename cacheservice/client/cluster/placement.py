@@ -27,7 +27,9 @@ def ring_of(topology: Topology) -> Ring:
     """The ring of the members that own keys."""
     return Ring(
         (
-            RingMember(m.node_id, m.zone, m.weight, m.host, m.virtual_nodes, m.replication_factor)
+            RingMember(
+                m.node_id, m.zone, m.weight, m.host, m.virtual_nodes, m.replication_factor, tuple(m.colocated)
+            )
             for m in topology.members
             if is_in_ring(m)
         ),

@@ -321,7 +321,14 @@ class Connection(Client):
             if name in LOCAL_NAMES or (self.tracking is not None and self.tracking.must_run_alone(args)):
                 return window
             try:
-                request = request_of(name, args, self.version, self.database, self.port.max_value_bytes)
+                request = request_of(
+                    name,
+                    args,
+                    self.version,
+                    self.database,
+                    self.port.max_value_bytes,
+                    self.gateway.colocation,
+                )
             except Exception:
                 return window  # Run alone, the command is split across hash tags, or gets its error reply.
             window = window or Window(

@@ -1,4 +1,4 @@
-"""Executes commands on keys outside a batch: atomically if they have one hash tag, or else in parts."""
+"""Executes commands on keys outside a batch: atomically if the keys are together, or else in parts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEY
 from cacheservice.frontends.resp.errors import error_reply
 from cacheservice.frontends.resp.registry import find_local
 from cacheservice.frontends.resp.turns import TurnQueue
-from cacheservice.resp.database import key_of
+from cacheservice.resp.database import how_to_colocate, key_of
 from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces, has_tags
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply, encode
 from cacheservice.resp.slices import indivisible
@@ -60,7 +60,7 @@ async def run_commands(
     except CrossSlot:
         if watched or not may_split(commands):
             raise
-        return await _run_split(session, Split(commands, session.database))
+        return await _run_split(session, Split(commands, session.database, session.gateway.colocation))
     for at in range(len(commands), len(response), 2):
         await reply_to(session, [b"publish", response[at], response[at + 1]])
     return [Encoded(reply) for reply in response[: len(commands)]]
@@ -90,7 +90,8 @@ async def versions_of(session: Session, keys: Iterable[str]) -> dict[str, int]:
 async def _transact(
     session: Session, commands: list[list[bytes]], watched: dict[str, int] | None = None
 ) -> list[bytes]:
-    [outcome] = await _execute(session, [build(commands, session.version, session.database, watched)])
+    transaction = build(commands, session.version, session.database, watched, session.gateway.colocation)
+    [outcome] = await _execute(session, [transaction])
     return _response(outcome)
 
 
@@ -199,7 +200,10 @@ async def _dump(session: Session, source: bytes) -> _Dump | None:
         return None
     payload = dump[dump.index(b"\n") + 1 : -2]
     if has_tags(payload):
-        raise CrossSlot("CROSSSLOT An entry with invalidation tags can be copied only within its hash tag")
+        raise CrossSlot(
+            "CROSSSLOT An entry with invalidation tags can be copied only within its hash tag, "
+            f"unless you {how_to_colocate(session.database)}"
+        )
     return _Dump(payload, expiry, max(0, ttl_ms))
 
 

@@ -7,7 +7,7 @@ from typing import Final
 from cacheservice.limits import MAX_BATCH, MAX_TTL_SECONDS
 from cacheservice.resp.database import key_of
 from cacheservice.resp.transaction import build
-from cacheservice.server.gateway import Row, Transaction
+from cacheservice.server.gateway import Colocation, Row, Transaction
 
 GET: Final = 0
 SET: Final = 1
@@ -33,7 +33,9 @@ class Request:
         self.reply: bytes | None = None
 
 
-def request_of(name: bytes, args: list[bytes], version: int, database: int, max_value_bytes: int) -> Request:
+def request_of(
+    name: bytes, args: list[bytes], version: int, database: int, max_value_bytes: int, colocation: Colocation
+) -> Request:
     """Returns the request for a command with the lower-case `name`. Raises the errors of `build`."""
     count = len(args)
     if name == b"get" and count == 2:
@@ -43,11 +45,13 @@ def request_of(name: bytes, args: list[bytes], version: int, database: int, max_
         request.is_array = True
         return request
     rows = _plain_writes(name, args, database)
+    if len(rows) > 1 and colocation.namespace_of(rows[0][0]):
+        rows = _NO_ROWS  # Colocated keys are written all or none.
     if rows and all(row[2] >= 0 and len(row[1]) <= max_value_bytes for row in rows):
         request = Request(SET, [row[0] for row in rows])
         request.rows = rows
         return request
-    transaction = build([args], version, database)
+    transaction = build([args], version, database, None, colocation)
     request = Request(WRITE if transaction.writes else READ, transaction.keys)
     request.transaction = transaction
     return request

@@ -42,7 +42,11 @@ _INDEPENDENT: Final = (b"publish", b"ping", b"echo", b"time", b"info", b"client"
 """Commands of the front end that need not run before the later commands on keys."""
 
 
-@command("multi", 1, "Atomic for keys with one hash tag. Across tags, only reads or only blind writes.")
+@command(
+    "multi",
+    1,
+    "Atomic for keys with one hash tag, or colocated ones. Otherwise only reads or only blind writes.",
+)
 def multi(connection: Connection, _: list[bytes]) -> Reply:
     connection.intercept = _enqueue
     return OK
@@ -146,14 +150,14 @@ def _check_stages(connection: Connection, parts: list[list[list[bytes]]], watche
     if watched or not may_split(commands):
         if watched or commands not in parts:
             raise Error("EXECABORT Transaction discarded, because SELECT, KEYS or the like would divide it.")
-        build(commands, connection.version, connection.database)
+        build(commands, connection.version, connection.database, None, connection.gateway.colocation)
 
 
 @command(
     "watch",
     -2,
-    "The keys must have the transaction's hash tag. `DEL` of a missing key counts as a change, "
-    "and so does any node's failure, arrival or departure.",
+    "The keys must have the transaction's hash tag, or be colocated with it. "
+    "`DEL` of a missing key counts as a change, and so does any node's failure, arrival or departure.",
 )
 async def watch(connection: Connection, args: list[bytes]) -> Reply:
     state = connection.multi

@@ -56,9 +56,7 @@ class Layout:
         self._copies: int = self._placement.copies
         self._ring = shared_ring(self._placement.ring)
         self._target = shared_ring(configuration.target)
-        self._reachable = shared_ring(
-            tuple([each for each in configuration.target if each.node_id in members])
-        )
+        self._reachable = self._target.among(members)
         self._target_copies = copies_in(self._target, guarantee)
         self._has_one_ring = (
             self._ring is self._target is self._reachable and self._copies == self._target_copies
@@ -79,7 +77,10 @@ class Layout:
         return found
 
     def arc_at(self, position: int) -> tuple[Holders, int]:
-        """Returns the holders of the keys at a position, and a position up to which they stay the same."""
+        """Returns the holders of the keys at a position, and a position up to which they stay the same.
+
+        While a handoff changes which namespaces are colocated, only their primary and `in_sync` are exact.
+        """
         placed, end = self._ring.arc_at(position, self._copies)
         wanted = reachable = placed
         if not self._has_one_ring:
@@ -212,6 +213,8 @@ class Ownership:
         self._layouts = {guarantee: Layout(configuration, guarantee) for guarantee in used}
         self._only_layout = next(iter(self._layouts.values())) if len(used) == 1 else None
         self._ring = ring = shared_ring(configuration.target)
+        placed = {each: shared_ring(placements.get(each, configuration.volatile).ring) for each in used}
+        self._shard.colocation.adopt({each: placed[each].colocated for each in used}, ring.colocated)
         self._member_count = len(configuration.members)
         self.is_stable = configuration.is_stable and used.issubset(placements)
         self.is_minority = any(each.is_minority for each in placements.values())

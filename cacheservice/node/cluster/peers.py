@@ -68,6 +68,7 @@ class ViewBuilder:
             member.failure_domain,
             member.virtual_nodes or self._virtual_nodes,
             member.replication_factor or self._replication_factor,
+            member.colocated,
         )
 
 

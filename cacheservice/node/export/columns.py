@@ -143,11 +143,11 @@ class PageWriter:
         self._unwritten = []
 
     def _first_that_fit(
-        self, keys: list[bytes], found: dict[bytes, bytes], guarantee: int, end: bytes
+        self, keys: list[bytes], found: dict[bytes, bytes], section: int, end: bytes
     ) -> tuple[list[bytes], bytes]:
         fitting: list[bytes] = []
         size = 0
-        for order in sorted([sort_key(guarantee, key) for key in keys]):
+        for order in sorted([sort_key(section, key) for key in keys]):
             key = order[POINT_BYTES:]
             size += self._size(key, found[key])
             if size > self._room and (self.rows or fitting):

@@ -19,6 +19,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import EntriesLost, NotReady, Overloaded
 from cacheservice.node.cluster.ownership import Holders, Layout, Ownership
 from cacheservice.node.export.index import KeyIndex, bound_at, point_of
+from cacheservice.node.export.sections import Sections
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store.locators import Locators
@@ -61,6 +62,8 @@ class Cursor:
     allows_partial: bool = False
     is_scan: bool = False
     """Scans are often abandoned after a page, so their indexes give way sooner."""
+    sections: int = 0
+    """`Sections.digest` at the export's start."""
 
 
 class Page(Protocol):
@@ -89,18 +92,18 @@ class _Cached(NamedTuple):
 
 
 class _Spans:
-    """The ring of one guarantee as a node sees it. Neighbouring arcs that it treats alike form one span.
+    """The ring of one section as a node sees it. Neighbouring arcs that it treats alike form one span.
 
     In a small store, an export spends its time on spans, and not on keys.
     """
 
-    def __init__(self, layout: Layout, node_id: str) -> None:
+    def __init__(self, layout: Layout, node_id: str, common_prefix: str) -> None:
         self.ends: list[int] = []
         self.holders: list[Holders] = []
         """Those of each span's first arc."""
         position, last = 0, None
         while position < 1 << 64:
-            holders, position = layout.arc_at(position)
+            holders, position = _arc_at(layout, common_prefix, position)
             kind = holders.primary == node_id, bool(holders.primary), bool(holders.in_sync)
             if kind == last:
                 self.ends[-1] = position
@@ -125,11 +128,12 @@ class Exporter:
         self._clock = clock
         self._ownership = ownership
         self._is_restoring = is_restoring
+        self._sections = Sections(shard.namespaces, shard.colocation)
         self._turn = asyncio.Lock()
         self._indexes: dict[_Name, _Cached] = {}
         """The least recently used first."""
         self._spans: dict[int, _Spans] = {}
-        """By guarantee, for this term."""
+        """By section, for this term."""
         self._missing_holders: set[str] | None = None
         """`Configuration.missing_holders` of this term, once it was needed."""
 
@@ -145,23 +149,26 @@ class Exporter:
             self._drop(name)
 
     def first_cursor(self, prefix: str, partition: int = 0, partitions: int = 1) -> Cursor:
-        """Returns a cursor with the partition's range for each guarantee, since primaries can differ."""
-        namespaces = self._shard.namespaces
-        used = {namespaces.of(prefix).guarantee} if ":" in prefix else set(namespaces.guarantees)
-        if Guarantee.STRICT not in self._ownership.configuration.placements:
-            used.discard(Guarantee.STRICT)  # No such key has been accepted yet.
+        """Returns a cursor with the partition's range for each section, since primaries can differ."""
+        sections, current = self._sections, self._ownership.configuration
+        used = sections.with_prefix(prefix)
+        if Guarantee.STRICT not in current.placements:  # No such key has been accepted yet.
+            used = [each for each in used if sections.guarantee(each) is not Guarantee.STRICT]
         start, end = (partition << 64) // partitions, (partition + 1 << 64) // partitions
-        unread = deque(
-            (bound_at((each << 64) + start), bound_at((each << 64) + end)) for each in sorted(used)
-        )
-        return Cursor(token_bytes(ID_BYTES), prefix, self._ownership.configuration.history, unread)
+        unread = deque((bound_at((each << 64) + start), bound_at((each << 64) + end)) for each in used)
+        return Cursor(token_bytes(ID_BYTES), prefix, current.history, unread, sections=sections.digest())
 
     def next_node(self, cursor: Cursor) -> str:
         """Returns the node that must fill the next page: this one if the range has no primary."""
-        if not cursor.unread:
+        if not (cursor.unread and self._has_sections_of(cursor)):
             return self._node_id
-        guarantee, position = divmod(point_of(cursor.unread[0][0]), 1 << 64)
-        return self._ownership.layout(Guarantee(guarantee)).arc_at(position)[0].primary or self._node_id
+        section, position = divmod(point_of(cursor.unread[0][0]), 1 << 64)
+        layout = self._ownership.layout(self._sections.guarantee(section))
+        return _arc_at(layout, self._sections.common_prefix(section), position)[0].primary or self._node_id
+
+    def _has_sections_of(self, cursor: Cursor) -> bool:
+        is_within = not cursor.unread or cursor.unread[-1][1] <= bound_at(self._sections.count << 64)
+        return is_within and cursor.sections == self._sections.digest()
 
     async def fill(self, cursor: Cursor, page: Page) -> None:
         """Adds entries to the page, and advances the cursor. After an error, both must be discarded.
@@ -174,6 +181,8 @@ class Exporter:
             term = ownership.term
             if not ownership.is_serving() or self.next_node(cursor) != self._node_id:
                 raise NotReady(f"{self._node_id} is not the primary of the export's next range; retry")
+            if not self._has_sections_of(cursor):
+                raise EntriesLost("the colocated namespaces have changed since the first page; start again")
             if cursor.history != ownership.configuration.history:
                 self._miss(cursor, _lost())
             if self._is_restoring():
@@ -254,7 +263,7 @@ class Exporter:
         store, placement = self._shard.store, self._ownership.configuration.volatile
         parts = [store.parts[store.part_of(prefix)]] if ":" in prefix else list(store.parts.values())
         expected = sum(map(len, parts)) * max(len(placement.ring), placement.copies) // placement.copies
-        return KeyIndex(prefix, start, end, Locators(parts), self._shard.namespaces, self._own_span, expected)
+        return KeyIndex(prefix, start, end, Locators(parts), self._sections, self._own_span, expected)
 
     def _build_step(self, index: KeyIndex) -> None:
         index.build_step()
@@ -292,20 +301,25 @@ class Exporter:
 
     def _span_at(self, point: int) -> tuple[Holders, int]:
         """Returns holders like those at a point, and the point at which their span ends."""
-        guarantee, position = divmod(point, 1 << 64)
-        spans = self._spans.get(guarantee)
+        section, position = divmod(point, 1 << 64)
+        spans = self._spans.get(section)
         if spans is None:
-            spans = self._spans[guarantee] = _Spans(
-                self._ownership.layout(Guarantee(guarantee)), self._node_id
+            layout = self._ownership.layout(self._sections.guarantee(section))
+            spans = self._spans[section] = _Spans(
+                layout, self._node_id, self._sections.common_prefix(section)
             )
         place = bisect_right(spans.ends, position)
-        return spans.holders[place], (guarantee << 64) + spans.ends[place]
+        return spans.holders[place], (section << 64) + spans.ends[place]
 
     def _own_span(self, point: int) -> tuple[bool, int]:
-        if point >> 64 not in self._shard.namespaces.guarantees:
+        if self._sections.guarantee(point >> 64) not in self._shard.namespaces.guarantees:
             return False, (point >> 64) + 1 << 64
         holders, end = self._span_at(point)
         return holders.primary == self._node_id, end
+
+
+def _arc_at(layout: Layout, common_prefix: str, position: int) -> tuple[Holders, int]:
+    return (layout.holders(common_prefix), 1 << 64) if common_prefix else layout.arc_at(position)
 
 
 def _name_of(cursor: Cursor) -> _Name:

@@ -1,7 +1,7 @@
 """A temporary index of a node's entries in export order.
 
 The store's own order depends on a secret of the process, so no other node could resume it. A key's sort key
-is the same everywhere: its guarantee (1 byte), its position in the ring (8 bytes, big-endian), and the key.
+is the same everywhere: its section (1 byte), its position in the ring (8 bytes, big-endian), and the key.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from librt.strings import read_i64_be
 from librt.vecs import append, extend, pop, vec
 from mypy_extensions import i64
 
-from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.export.sections import Sections
 from cacheservice.ring import position_bytes
 from cacheservice.store.locators import Locators
 
 POINT_BYTES: Final = 9
-"""Size of a point: the guarantee and position with which a sort key begins."""
+"""Size of a point: the section and position with which a sort key begins."""
 MAX_LEAF_KEYS: Final = 768
 _PLANNED_LEAF_KEYS: Final = 384
 _LEAVES_PER_STEP: Final = 64
@@ -30,7 +30,7 @@ _GROWTH: Final = 32
 
 
 def bound_at(point: int) -> bytes:
-    """Returns the lowest sort key at a point, which is `guarantee << 64 | position`."""
+    """Returns the lowest sort key at a point, which is `section << 64 | position`."""
     return point.to_bytes(POINT_BYTES, "big")
 
 
@@ -38,13 +38,13 @@ def point_of(bound: bytes) -> int:
     return int.from_bytes(bound[:POINT_BYTES], "big")
 
 
-def sort_key(guarantee: int, key: bytes) -> bytes:
-    return bytes((guarantee,)) + position_bytes(key) + key
+def sort_key(section: int, key: bytes) -> bytes:
+    return bytes((section,)) + position_bytes(key) + key
 
 
-def _abbreviated(guarantee: i64, key: bytes) -> i64:
+def _abbreviated(section: i64, key: bytes) -> i64:
     """Returns the first 8 bytes of the sort key. As in PostgreSQL's sorts, only ties need the rest."""
-    return guarantee << 56 | read_i64_be(position_bytes(key), 0) >> 8 & (1 << 56) - 1
+    return section << 56 | read_i64_be(position_bytes(key), 0) >> 8 & (1 << 56) - 1
 
 
 class _Leaf:
@@ -74,7 +74,7 @@ class KeyIndex:
         start: bytes,
         end: bytes,
         source: Locators,
-        namespaces: Namespaces,
+        sections: Sections,
         arc_at: Callable[[int], tuple[bool, int]],
         expected_keys: int,
     ) -> None:
@@ -84,9 +84,9 @@ class KeyIndex:
         """Bytes of memory that the leaves take."""
         self._prefix = prefix.encode()
         self._source = source
-        self._namespaces = namespaces
-        self._is_mixed = len(namespaces.guarantees) > 1 and ":" not in prefix
-        self._guarantee = int(namespaces.of(prefix).guarantee)
+        self._sections = sections
+        self._is_mixed = len(sections.with_prefix(prefix)) > 1
+        self._section = sections.of(prefix)
         self._arc_at = arc_at
         self._leaf_width = (_PLANNED_LEAF_KEYS << 64) // max(1, expected_keys)
         self._planned = start
@@ -135,9 +135,9 @@ class KeyIndex:
         found: dict[bytes, bytes] = {}
         for row, key in enumerate(keys):
             if key.startswith(self._prefix):
-                guarantee = self._guarantee_of(key)
-                order = _abbreviated(guarantee, key)
-                if low < order < high or (low <= order <= high and start <= sort_key(guarantee, key) < end):
+                section = self._section_of(key)
+                order = _abbreviated(section, key)
+                if low < order < high or (low <= order <= high and start <= sort_key(section, key) < end):
                     found[key] = entries[row]
         return found
 
@@ -182,8 +182,8 @@ class KeyIndex:
             self._add(halves[0 if row < middle else -1], locators[order])
 
     def _leaf_of(self, key: bytes) -> _Leaf | None:
-        guarantee, starts = self._guarantee_of(key), self._starts
-        order, end = _abbreviated(guarantee, key), read_i64_be(self.end, 0)
+        section, starts = self._section_of(key), self._starts
+        order, end = _abbreviated(section, key), read_i64_be(self.end, 0)
         if order < starts[0] or order > end:
             return None
         place: i64 = 0
@@ -194,11 +194,11 @@ class KeyIndex:
             count -= half
         if starts[place] < order < end:
             return self._leaves[place]
-        whole = sort_key(guarantee, key)
+        whole = sort_key(section, key)
         return self._leaves[self._place_of(whole)] if self.start <= whole < self.end else None
 
-    def _guarantee_of(self, key: bytes) -> int:
-        return int(self._namespaces.of(key.decode()).guarantee) if self._is_mixed else self._guarantee
+    def _section_of(self, key: bytes) -> int:
+        return self._sections.of(key.decode()) if self._is_mixed else self._section
 
     def _place_of(self, bound: bytes) -> int:
         return bisect_right(self._leaves, bound, key=_start_of) - 1

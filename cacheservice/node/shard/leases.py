@@ -22,7 +22,7 @@ from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import Lease, LeaseState, LoadFailure
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.settling import LONG_AGO
-from cacheservice.ring import Ring
+from cacheservice.ring import Ring, colocated_in
 
 MAX_LEASE_BYTES = 32 << 20
 """Maximum size of all leases. Beyond it, the oldest of the largest account are dropped, and their tokens no
@@ -399,11 +399,16 @@ class LoadLimits:
         self._all = [limit for limit in (self._default, *self._by_name.values()) if limit is not None]
 
     def ring_changed(self, ring: Ring, node_id: str) -> None:
-        """Scales each rate limit to the share of the hash space that this node is the primary of."""
+        """Scales each rate limit to the share of the hash space that this node is the primary of.
+
+        The primary of a colocated namespace gets its whole rate.
+        """
         if self._all:
             share = ring.shares().get(node_id, 0.0)
-            for limit in self._all:
-                limit.set_share(share)
+            for name, limit in [("", self._default), *self._by_name.items()]:
+                if limit is not None:
+                    has_all = colocated_in(f"{name}:", ring.colocated) and ring.owns(node_id, [f"{name}:"])
+                    limit.set_share(1.0 if has_all else share)
 
     def of(self, key: str) -> LoadLimit | None:
         if not self._all:

@@ -202,6 +202,7 @@ def sizes(shard: Shard, operations: Sequence[Operation]) -> list[int]:
 
 def read_collection(shard: Shard, operation: ReadCollection, now: int) -> CollectionRead:
     if operation.others:
+        shard.colocation.check_together(operation.key, operation.others)
         shard.namespaces.check_same_guarantee(operation.key, operation.others)
     result = collections.read(shard, operation, now)
     if shard.recent_traffic.sampled(1, now):

@@ -15,6 +15,7 @@ from cacheservice.node.collections.backlog import Backlog
 from cacheservice.node.operations import Change, GetOutcome, NotStored
 from cacheservice.node.shard.absences import Absences
 from cacheservice.node.shard.changes import ChangeFeed
+from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.completions import Completions
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.cursors import Cursors
@@ -78,7 +79,8 @@ class Shard:
         self.absences = Absences(self.budgets)
         self.settling = Settling(clock, namespaces)
         self.completions = Completions(clock.now_ms(), self.budgets)
-        self.unconfirmed = Unconfirmed(node_id, self.stored_bytes)
+        self.colocation = Colocation(namespaces)
+        self.unconfirmed = Unconfirmed(node_id, self.stored_bytes, self.colocation)
         self.backlog = Backlog()
         self.cursors = Cursors(self.budgets)
         self.staging = Staging(store, clock)

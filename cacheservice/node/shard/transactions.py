@@ -42,7 +42,8 @@ def execute(
     Raises AnswerTooLarge if the two exceed `room` bytes, but would fit into a message of their own.
     `run` replaces `Transaction.run`.
     """
-    shard.namespaces.check_same_guarantee(operation.key, operation.keys[1:])
+    if len(operation.keys) > 1:
+        _check_keys(shard, operation, is_retry=operation.first_sent_at is not None)
     keyspace = Keyspace(shard, clock, operation)
     if operation.request_id and (recorded := _recorded(shard, operation, keyspace.now)) is not None:
         if result_bytes(operation, recorded) > room:
@@ -91,6 +92,15 @@ def _fits(shard: Shard, changes: list[Change]) -> bool:
     except ResourceExhausted:
         return False
     return True
+
+
+def _check_keys(shard: Shard, operation: Transaction, *, is_retry: bool) -> None:
+    """Raises unless all keys have the same holders. They may have had them in an earlier attempt's term."""
+    others = operation.keys[1:]
+    if is_retry and shard.colocation.first_apart(operation.key, others) is not None:
+        raise OutcomeUnknown("the keys are no longer together, and an earlier attempt may have been executed")
+    shard.colocation.check_together(operation.key, others)
+    shard.namespaces.check_same_guarantee(operation.key, others)
 
 
 def _recorded(shard: Shard, operation: Transaction, now: int) -> Success | None:

@@ -17,6 +17,7 @@ from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.operations import Change
+from cacheservice.node.shard.colocation import Colocation
 
 MAX_UNCONFIRMED_BYTES: Final = 16 << 20
 """Memory limit for the keys of a primary's transactions. Those from other primaries may take twice that."""
@@ -37,7 +38,7 @@ class Group:
 class Unconfirmed:
     """The keys of a node's unconfirmed transactions. A transaction is identified by its version."""
 
-    def __init__(self, node_id: str, stored_bytes: Callable[[str], int]) -> None:
+    def __init__(self, node_id: str, stored_bytes: Callable[[str], int], colocation: Colocation) -> None:
         """`stored_bytes` returns the uncompressed size of a key's entry."""
         self.by_key: dict[str, dict[int, None]] = {}
         """The transactions on each key whose primary is this node."""
@@ -45,6 +46,7 @@ class Unconfirmed:
         """Set whenever transactions leave `by_key`."""
         self._node_id = node_id
         self._stored_bytes = stored_bytes
+        self._colocation = colocation
         self._sizes: dict[str, int] = {}
         """For each key in `by_key`, an upper bound of its bytes in a message."""
         self._total_size = 0
@@ -158,7 +160,10 @@ class Unconfirmed:
         self._received_bytes -= _size([key])
 
     def term_began(self, primary_of: Callable[[str], str | None]) -> None:
-        """Assigns each group to its keys' new primary, or forgets it if `primary_of` returns None."""
+        """Assigns each group to its keys' new primary, or forgets it if `primary_of` returns None.
+
+        A group is divided if its keys are no longer together, because their holders may now differ.
+        """
         known: list[tuple[int, list[str]]] = []
         for key in list(self.by_key):
             if key in self.by_key:
@@ -171,7 +176,8 @@ class Unconfirmed:
                 by_version.setdefault(version, []).append(key)
             known.extend(by_version.items())
         self._received, self._received_bytes = {}, 0
-        for version, keys in sorted(known):
+        parts = [(version, part) for version, keys in known for part in self._colocation.split(keys)]
+        for version, keys in sorted(parts):
             primary = primary_of(keys[0])
             if primary == self._node_id:
                 self.add(version, keys)

@@ -21,7 +21,6 @@ from cacheservice.node.operations import (
     WriteCollection,
 )
 from cacheservice.node.shard.response_size import too_large
-from cacheservice.ring import hash_tag
 from cacheservice.server.codecs import pages
 from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_, with_attempt
 from cacheservice.server.codecs.pages import ROW_BYTES, size_of
@@ -470,8 +469,6 @@ def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
 def _set_combine(request: pb.SetCombineRequest) -> ReadCollection:
     batch_size("keys", request.keys, MAX_COMBINED_SETS)
     keys = [key_(key, "keys") for key in request.keys]
-    if len({hash_tag(key) for key in keys}) > 1:
-        raise InvalidArgument.of("keys", "keys with the same hash tag, such as {user:1}:a", "several tags")
     if request.combination not in (pb.SET_COMBINATION_ANY, pb.SET_COMBINATION_ALL):
         raise InvalidArgument.of("combination", "a SetCombination, 1 or 2", str(request.combination))
     is_union, limit = request.combination == pb.SET_COMBINATION_ANY, _limit("limit", request.limit)

@@ -241,6 +241,7 @@ def _ring(ring_members: Iterable[pb.RingMember]) -> tuple[RingMember, ...]:
             each.failure_domain,
             each.virtual_nodes,
             each.replication_factor,
+            tuple(each.colocated),
         )
         for each in ring_members
     }

@@ -17,14 +17,14 @@ from cacheservice.limits import MAX_EXPORT_PARTITIONS
 from cacheservice.node.export.columns import COLUMNS, KINDS, ColumnWriter, PageWriter
 from cacheservice.node.export.exporter import ID_BYTES, MAX_RANGES, Cursor
 from cacheservice.node.export.index import POINT_BYTES, bound_at
-from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.export.sections import MAX_SECTIONS
 from cacheservice.server.codecs import decode
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import ExportCursor
 from cacheservice.wire.format import tag, varint
 
 _MAX_TOKEN_BYTES = 256 * 1024
-_END = bound_at(len(Guarantee) << 64)
+_END = bound_at(MAX_SECTIONS << 64)
 
 
 class Page(NamedTuple):
@@ -91,7 +91,8 @@ def _parse(data: bytes, prefix: str, shown: bytes | str) -> Cursor:
         raise InvalidArgument.of("page_token", "empty or a next_page_token", repr(shown))
     unread = deque((start, end) for start, end in zip(bounds[::2], bounds[1::2], strict=True) if start < end)
     history = token.founded, token.lost_in
-    return Cursor(token.export_id, prefix, history, unread, tuple(token.missing), token.rows_per_second)
+    missing, rate = tuple(token.missing), token.rows_per_second
+    return Cursor(token.export_id, prefix, history, unread, missing, rate, sections=token.sections)
 
 
 def scan_token_of(cursor: Cursor) -> str:
@@ -106,6 +107,7 @@ def token_of(cursor: Cursor) -> bytes:
         bounds=[bound for unread in cursor.unread for bound in unread],
         missing=cursor.missing,
         rows_per_second=cursor.rows_per_second,
+        sections=cursor.sections,
     ).SerializeToString()
 
 

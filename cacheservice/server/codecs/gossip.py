@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_COLOCATED
 from cacheservice.membership import Member, Phase, State
 from cacheservice.membership import messages as gossip
 from cacheservice.util.address import split_address
@@ -54,6 +55,7 @@ def member_to_proto(member: Member, reason: str = "") -> cluster_pb2.Member:
         protocol=member.protocol,
         snapshot=member.snapshot,
         candidate_since=member.candidate_since,
+        colocated=member.colocated,
     )
 
 
@@ -80,6 +82,7 @@ def member_from_proto(member: cluster_pb2.Member) -> Member:
         member.protocol,
         min(member.snapshot, _MAX_COUNTER),
         member.candidate_since,
+        tuple(member.colocated),
     )
 
 
@@ -157,5 +160,7 @@ def _is_valid(member: cluster_pb2.Member) -> bool:
         and len(member.zone) <= _MAX_NAME
         and len(member.host) <= _MAX_NAME
         and len(member.version) <= _MAX_NAME
+        and len(member.colocated) <= MAX_COLOCATED
+        and all(0 < len(name) <= _MAX_NAME for name in member.colocated)
         and max(member.epoch, member.incarnation, member.absences) <= _MAX_COUNTER
     )

@@ -3,6 +3,8 @@ import { MemberPhase, MemberState, type Member, type Topology } from "./generate
 
 const STATES = [MemberState.ALIVE, MemberState.WARMING, MemberState.SUSPECT];
 const PHASES = [MemberPhase.WARMING, MemberPhase.SERVING];
+/** Stands for all keys of Redis's database 0 among the colocated namespaces. */
+const DATABASE_0 = "@db0";
 
 let hasher: IHasher | undefined;
 
@@ -27,9 +29,12 @@ export class Ring {
   readonly members: Member[];
   readonly #tokens: BigUint64Array;
   readonly #owners: Member[];
+  /** The namespaces whose keys all have the position of the name. */
+  readonly #colocated: Set<string>;
 
   constructor(topology: Topology) {
     this.members = ringMembers(topology);
+    this.#colocated = new Set(this.members.flatMap((member) => member.colocated));
     const points = this.members.flatMap((member) =>
       Array.from({ length: member.weight * (member.virtualNodes || topology.virtualNodes) }, (_, index) => ({
         token: hash(`${member.nodeId}#${index}`),
@@ -44,7 +49,7 @@ export class Ring {
   /** Returns the member with the first token after the key's position. */
   primary(key: string): Member | undefined {
     if (this.members.length < 2) return this.members[0];
-    const wanted = position(key);
+    const wanted = this.#colocated.size ? this.#position(key) : position(key);
     let low = 0;
     for (let high = this.#tokens.length; low < high;) {
       const middle = (low + high) >>> 1;
@@ -52,6 +57,13 @@ export class Ring {
       else low = middle + 1;
     }
     return this.#owners[low % this.#owners.length];
+  }
+
+  #position(key: string): bigint {
+    const inDatabase0 = !key.startsWith("@db") || key.startsWith("@db\u{10ff00}");
+    if (inDatabase0 && this.#colocated.has(DATABASE_0)) return hash(DATABASE_0);
+    const namespace = key.slice(0, Math.max(0, key.indexOf(":")));
+    return this.#colocated.has(namespace) ? hash(namespace) : position(key);
   }
 }
 

@@ -118,6 +118,9 @@ networkPolicy:
 # networkPolicy.clients as gRPC.
 redis:
   enabled: false
+  # Databases in which any command, transaction or script works on any keys, as job queues need it. Each has the memory
+  # and the core of one pod. Scripts also need settings.redis_scripts=true.
+  colocatedDatabases: [15]
 
 # Port 7710, with /metrics for Prometheus and a page about the cluster (docs/operations/monitoring.md). It has no TLS and asks for no
 # password. It shows the names of namespaces and callers, and keys only with settings.http_keys=shown.

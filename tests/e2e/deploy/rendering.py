@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -13,7 +14,7 @@ from typing import Any
 import yaml
 from pydantic import ByteSize, TypeAdapter
 
-from cacheservice.server.config import Settings
+from cacheservice.server.config import TABLES, Settings
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 DOCKERFILE = DEPLOY.parent / "Dockerfile"
@@ -147,4 +148,6 @@ def settings(objects: Sequence[Object], **facts: str) -> Settings:
         and value
         and not name.startswith((f"{prefix}TLS_", f"{prefix}ACCESS_FILE"))
     }
-    return Settings(**chosen)
+    return Settings(
+        **{name: json.loads(value) if name in TABLES else value for name, value in chosen.items()}
+    )

@@ -12,6 +12,9 @@ from tests.e2e.deploy.rendering import K8S, Tool, charted, kustomized, of_kind, 
 def test_the_port_is_closed_unless_it_is_asked_for(tool: Tool, tmp_path: Path) -> None:
     assert "6379" not in json.dumps(of_kind(charted(tool), "Service"))
     assert settings(charted(tool)).redis_listen is None
+    assert settings(charted(tool)).colocated == ()
+    merged = settings(charted(tool, "--set", "redis.enabled=true,settings.namespaces.@db15.journal=none"))
+    assert (merged.colocated, merged.redis_scripts) == (("@db15",), False)
     k8s = os.path.relpath(K8S, tmp_path)
     overlay = {"resources": [f"{k8s}/overlays/production"], "components": [f"{k8s}/components/redis"]}
     (tmp_path / "kustomization.yaml").write_text(json.dumps(overlay))

@@ -7,6 +7,8 @@ from itertools import count
 import pytest
 
 from cacheservice.node.export.index import MAX_LEAF_KEYS, KeyIndex, bound_at, sort_key
+from cacheservice.node.export.sections import Sections
+from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store.entry import pack_plain
 from cacheservice.store.locators import Locators
@@ -24,7 +26,8 @@ def store_of(keys: list[str]) -> Store:
 
 
 def index_of(*stores: Store, start: bytes = START) -> KeyIndex:
-    return KeyIndex("k:", start, END, Locators(list(stores)), Namespaces(), lambda _: (True, 1 << 64), 2_000)
+    sections = Sections(Namespaces(), Colocation(Namespaces()))
+    return KeyIndex("k:", start, END, Locators(list(stores)), sections, lambda _: (True, 1 << 64), 2_000)
 
 
 def built(index: KeyIndex, max_bytes: int = 1 << 20) -> KeyIndex:

@@ -17,6 +17,8 @@ type Ring struct {
 	Members []*pb.Member // The members that own keys.
 	tokens  []uint64
 	owners  []int // For each token, an index into Members.
+	// The namespaces whose keys all have the position of the name.
+	colocated []string
 }
 
 // New computes the ring of a topology.
@@ -30,8 +32,11 @@ func New(topology *pb.Topology) Ring {
 				r.tokens, owners[token] = append(r.tokens, token), len(r.Members)
 			}
 			r.Members = append(r.Members, member)
+			r.colocated = append(r.colocated, member.Colocated...)
 		}
 	}
+	slices.Sort(r.colocated)
+	r.colocated = slices.Compact(r.colocated)
 	slices.Sort(r.tokens)
 	for _, token := range r.tokens {
 		r.owners = append(r.owners, owners[token])
@@ -50,13 +55,30 @@ func ownsKeys(member *pb.Member) bool {
 // Find returns the index of the first accepted member clockwise from the key, or -1. The first that it offers is the
 // key's primary.
 func (r *Ring) Find(key string, accept func(member int) bool) int {
-	start, _ := slices.BinarySearch(r.tokens, Position(key)+1)
+	start, _ := slices.BinarySearch(r.tokens, r.position(key)+1)
 	for i := range r.owners {
 		if member := r.owners[(start+i)%len(r.owners)]; accept(member) {
 			return member
 		}
 	}
 	return -1
+}
+
+// database0 stands for all keys of Redis's database 0 among the colocated namespaces.
+const database0 = "@db0"
+
+func (r *Ring) position(key string) uint64 {
+	if len(r.colocated) == 0 {
+		return Position(key)
+	}
+	inDatabase0 := !strings.HasPrefix(key, "@db") || strings.HasPrefix(key, "@db\U0010ff00")
+	if inDatabase0 && slices.Contains(r.colocated, database0) {
+		return xxh3.HashString(database0)
+	}
+	if namespace, _, found := strings.Cut(key, ":"); found && slices.Contains(r.colocated, namespace) {
+		return xxh3.HashString(namespace)
+	}
+	return Position(key)
 }
 
 // Position returns the hash of the key's hash tag, the text in its first {...}, or else of the whole key.

@@ -84,6 +84,11 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
 {{- if .Values.persistence.enabled }}{{ $_ := set $derived "data_dir" "/data" }}{{ end -}}
 {{- with (.Values.regions).name }}{{ $_ := set $derived "region" . }}{{ end -}}
 {{- if (.Values.regions).peers }}{{ $_ := include "cacheservice.peerRegions" . | fromYaml | set $derived "regions" }}{{ end -}}
+{{- if (.Values.redis).enabled -}}
+  {{- range .Values.redis.colocatedDatabases -}}
+    {{- $_ := dict "namespaces" (dict (printf "@db%d" (int .)) (dict "colocate" true)) | mergeOverwrite $derived -}}
+  {{- end -}}
+{{- end -}}
 {{- $settings := mergeOverwrite $derived (deepCopy .Values.settings) -}}
 {{- with $settings.initial_pods }}{{ $_ := set $settings "initial_pods" (join "," .) }}{{ end -}}
 {{- /* YAML reads an unquoted `off` as false. */ -}}

@@ -8,6 +8,8 @@ import pytest
 
 from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, MAX_LOCAL_ARGUMENTS, find_local
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET
+from cacheservice.node.shard.colocation import Colocation
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.transactions.time_share import TOLERATED_MS
 from cacheservice.resp import database
 from cacheservice.resp.protocol import Error
@@ -95,6 +97,6 @@ def test_the_number_of_arguments_is_limited() -> None:
     with pytest.raises(Error, match="transaction must have at most 250000"):
         build([[b"del"] * MAX_ARGUMENTS] * 3, 2, 0)
     with pytest.raises(Error, match="at most 100000 keys"):
-        Split([[b"del"] * (MAX_PARTS + 2)], 0)
+        Split([[b"del"] * (MAX_PARTS + 2)], 0, Colocation(Namespaces()))
     with pytest.raises(Error, match="at most 20000"):
         find_local([b"unsubscribe"] * (MAX_LOCAL_ARGUMENTS + 1))

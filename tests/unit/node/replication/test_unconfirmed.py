@@ -14,6 +14,7 @@ from cacheservice.node.cluster.in_flight import Delivery
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.shard import merging, writing
+from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.unconfirmed import Unconfirmed
 from cacheservice.ring import Ring, RingMember
@@ -213,7 +214,7 @@ async def test_large_transactions_on_a_hot_key_wait_in_order(via: str) -> None:
 
 @pytest.mark.parametrize("step", [1, -1], ids=["in order", "reversed"])
 def test_inherited_groups_do_not_merge(step: int) -> None:
-    unconfirmed = Unconfirmed("n2", len)
+    unconfirmed = Unconfirmed("n2", len, Colocation(Namespaces()))
     for version, keys in [(3, "abcd"), (4, "ae")][::step]:
         unconfirmed.receive("n1", version, list(keys), 1)
     unconfirmed.release("n1", [Change("c", 2, None), Change("d", 5, None)])
@@ -222,7 +223,7 @@ def test_inherited_groups_do_not_merge(step: int) -> None:
 
 
 def test_a_former_primary_keeps_linked_transactions_together() -> None:
-    unconfirmed = Unconfirmed("n1", len)
+    unconfirmed = Unconfirmed("n1", len, Colocation(Namespaces()))
     unconfirmed.add(1, ["a", "b"])
     unconfirmed.add(2, ["b", "c"])
     unconfirmed.term_began(lambda _: "n2")

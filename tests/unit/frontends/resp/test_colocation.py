@@ -1,0 +1,70 @@
+"""Colocated databases, through the ports of real servers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cacheservice.cli.stats import colocated_usage
+from cacheservice.client import Client
+from cacheservice.server.config import Settings
+from cacheservice.v1.admin_pb2 import NamespaceUsage, StatsResponse
+from tests.unit.frontends.resp.clients import redis_cluster
+
+COLOCATED = {"colocate": True}
+COUNT_ALL = ["MULTI", *[f"INCR n{number}" for number in range(20)], "EXEC"]
+
+
+async def test_any_keys_of_a_colocated_database_work_together_through_any_node() -> None:
+    async with redis_cluster(2, namespaces={"@db0": COLOCATED, "@db1": COLOCATED}) as cluster:
+        for database in (0, 1):
+            for count, node_id in enumerate(("n1", "n2"), 1):
+                redis = await cluster.connect(node_id)
+                assert (await redis.pipeline(f"SELECT {database}", "WATCH a:w", *COUNT_ALL))[-1] == [
+                    count
+                ] * 20
+                replies = await redis.pipeline(
+                    "SADD a:{x} 1 2", "SADD b:{y} 2", "SINTER a:{x} b:{y}", "DBSIZE"
+                )
+                assert replies[2:] == [[b"2"], 22]
+        refusal = (await redis.pipeline("SELECT 2", *COUNT_ALL))[-1]
+        assert refusal.startswith("CROSSSLOT")
+        assert 'colocate = true in [namespaces."@db2"]' in refusal
+        assert (
+            "overrides their hash tag"
+            in (await redis.pipeline("WATCH {x}", "SELECT 1", "MULTI", "INCR {x}", "EXEC"))[-1]
+        )
+
+        async with Client(cluster.addresses) as cache:
+            assert len(await cache.unsorted_set("a:{x}").intersection("b:{y}")) == 1
+            assert len([entry async for entry in cache.scan()]) == 44
+            topology = await cache.nodes.topology()
+        usage = [
+            NamespaceUsage(namespace=name, entries=1, bytes=10, hits=1) for name in ("", "a", "@db1", "@db2")
+        ]
+        found = [StatsResponse(node_id=name, max_bytes=100, namespaces=usage) for name in ("n1", "n2")]
+        assert [(each.namespace, *each.row()[3:]) for each in colocated_usage(topology, found)] == [
+            ("@db0", "2", "20", "20%", "50%"),
+            ("@db1", "1", "10", "10%", "25%"),
+        ]
+
+
+async def test_mset_writes_all_colocated_keys_or_none() -> None:
+    async with redis_cluster(max_memory="1MiB", namespaces={"jobs": COLOCATED}) as cluster:
+        redis = await cluster.connect()
+        assert (await redis(["MSET", "jobs:a", "1", "jobs:b", "x" * 2_000_000])).startswith(("ERR", "OOM"))
+        assert await redis.pipeline("EXISTS jobs:a", "MSET jobs:a 1 b 2", "DEL jobs:a b") == [0, b"OK", 2]
+
+
+@pytest.mark.parametrize(
+    ("namespaces", "error"),
+    [
+        ({"@db0": {"colocate": True, "share": 0.1}}, "can have only colocate"),
+        ({"@db0": COLOCATED, "lock": {"consistency": "strict"}}, "contradicts namespaces.lock"),
+        ({f"n{number}": COLOCATED for number in range(33)}, "at most 32"),
+    ],
+)
+def test_impossible_settings_are_refused(namespaces: Any, error: str) -> None:
+    with pytest.raises(ValueError, match=error):
+        Settings(namespaces=namespaces)
