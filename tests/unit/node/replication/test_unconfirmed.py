@@ -212,9 +212,15 @@ async def test_large_transactions_on_a_hot_key_wait_in_order(via: str) -> None:
     assert max(rows for _, _, rows in cluster.calls) == 3
 
 
+def all_together() -> Colocation:
+    colocation = Colocation(Namespaces())
+    colocation.adopt({}, frozenset(["@db0"]))
+    return colocation
+
+
 @pytest.mark.parametrize("step", [1, -1], ids=["in order", "reversed"])
 def test_inherited_groups_do_not_merge(step: int) -> None:
-    unconfirmed = Unconfirmed("n2", len, Colocation(Namespaces()))
+    unconfirmed = Unconfirmed("n2", len, all_together())
     for version, keys in [(3, "abcd"), (4, "ae")][::step]:
         unconfirmed.receive("n1", version, list(keys), 1)
     unconfirmed.release("n1", [Change("c", 2, None), Change("d", 5, None)])
@@ -223,7 +229,7 @@ def test_inherited_groups_do_not_merge(step: int) -> None:
 
 
 def test_a_former_primary_keeps_linked_transactions_together() -> None:
-    unconfirmed = Unconfirmed("n1", len, Colocation(Namespaces()))
+    unconfirmed = Unconfirmed("n1", len, all_together())
     unconfirmed.add(1, ["a", "b"])
     unconfirmed.add(2, ["b", "c"])
     unconfirmed.term_began(lambda _: "n2")
