@@ -24,7 +24,7 @@ class CommitObserver:
         """Is called before the write is applied. May raise a CacheServiceError to refuse it."""
 
     def begin_transaction(self, operation: Transaction) -> None:
-        """Is called before the transaction is applied."""
+        """Is called before the transaction is applied, and again once a script's keys are known."""
 
     def record(self, operation: Write, key: str, change: Change | None) -> Change | None:
         """Gets what the operation has done to one of its keys. Returns the change to commit."""

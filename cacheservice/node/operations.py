@@ -288,10 +288,31 @@ class WriteCollection(Write):
 Run: TypeAlias = Callable[[Any], list[bytes]]
 
 
+class Reach:
+    """Lets a transaction use keys that it has not declared, as scripts do; see shard/open_keyspace.py."""
+
+    def __init__(self, reads: dict[str, None], writes: dict[str, None], placeholder: str) -> None:
+        self.reads = reads
+        self.writes = writes
+        """The keys that were declared in advance."""
+        self.placeholder = placeholder
+        """If there were none, a key that only routes the transaction and has its completion record."""
+        self.readable: tuple[str, ...] = ("",)
+        self.writable: tuple[str, ...] = ("",)
+        """The prefixes of the keys that the caller has these rights for."""
+
+
 class Transaction(Write):
     """A function that atomically reads and writes keys that are together. Without `writes`, it is a read."""
 
-    def __init__(self, reads: dict[str, None], writes: dict[str, None], run: Run, request: Any) -> None:
+    def __init__(
+        self,
+        reads: dict[str, None],
+        writes: dict[str, None],
+        run: Run,
+        request: Any,
+        reach: Reach | None = None,
+    ) -> None:
         self.reads = reads
         """The keys whose contents the response may reveal, as an ordered set."""
         self.writes = writes
@@ -303,6 +324,8 @@ class Transaction(Write):
         """Takes a `Keyspace`, and returns the response. If it raises, nothing is written."""
         self.request = request
         """The request, to be forwarded."""
+        self.reach = reach
+        """If set, `run` gets an `OpenKeyspace`, which adds to `reads`, `writes` and `keys`."""
 
 
 KeyWrite: TypeAlias = Set | Delete | Touch | Increment | RateLimit | WriteCollection

@@ -168,7 +168,10 @@ class Primary:
                     ):
                         raise too_large()  # A replica accepts no more changes in one message.
                     left = room - used if position else self._shard.max_response_bytes
-                    result, committed = self.transactions.execute(operation, refusal, left, self.observer)
+                    max_keys = MAX_BATCH - len(changes) - (len(operations) - position - 1)
+                    result, committed = self.transactions.execute(
+                        operation, refusal, left, self.observer, max_keys
+                    )
                     changes += committed
                     positions += [position] * len(committed)
                     used += bytes_in(committed)

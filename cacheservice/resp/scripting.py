@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import atexit
 import re
-from itertools import islice
+from collections.abc import Iterator
+from time import thread_time
 from typing import Any, Final
-from urllib.parse import quote, unquote_to_bytes
 
-from cacheservice.limits import MAX_BATCH
-from cacheservice.resp.database import Database
+from cacheservice.errors import CacheServiceError, format_key
+from cacheservice.node.shard.open_keyspace import OpenKeyspace
+from cacheservice.resp.database import Database, cross_slot, error_reply, how_to_colocate, name_of, prefix_of
+from cacheservice.resp.glob import Glob
+from cacheservice.resp.keys import TYPE_NAMES
+from cacheservice.resp.lua import interpreter
 from cacheservice.resp.lua.interpreter import Interpreter, outcome_of
+from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import (
     Encoded,
     Error,
@@ -22,72 +27,63 @@ from cacheservice.resp.protocol import (
     Status,
     format_double,
 )
-from cacheservice.resp.table import COMMANDS, command, integer, lookup, names_in, wrong_arity
+from cacheservice.resp.table import (
+    COMMANDS,
+    SYNTAX,
+    Command,
+    command,
+    integer,
+    lookup,
+    names_in,
+    shown,
+    wrong_arity,
+)
 
 MAX_SCRIPT_BYTES: Final = 256 * 1024
-MAX_UNDECLARED: Final = 1_000
-"""Maximum number of keys outside KEYS that one run reports."""
+MIN_SCAN_COUNT: Final = 100
+SCAN_STEPS: Final = 4
+"""Number of steps through the store, of some thousand keys each, after which a page of SCAN ends."""
 SCRIPT_COMMANDS: Final = (b"eval", b"eval_ro", b"evalsha", b"evalsha_ro")
 DISABLED: Final = "ERR scripts are disabled; set redis_scripts = true on every node"
 DIFFERENCES: Final = "Needs `redis_scripts`; see [scripts](../guides/redis-protocol.md#lua-scripts)."
 
-_UNDECLARED: Final = "ERR the script must declare these keys in KEYS:"
-_UNDECLARED_REPLY: Final = b"-" + _UNDECLARED.encode()
+_DROPPED_BITS: Final = 38
+"""Low bits of a position that a cursor leaves out, so that it is exact as a number in Lua."""
+_ORDERS: Final = 1 << 20
+_WRONG_ARITY: Final = "ERR Wrong number of args calling command from script"
 _FLAGS: Final = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
 
-RUNS: Final = dict.fromkeys(("ok", "error", "undeclared_keys", "time_limit", "memory_limit", "busy"), 0)
+RUNS: Final = dict.fromkeys(("ok", "error", "time_limit", "memory_limit", "busy"), 0)
 """Number of runs in this process, by outcome."""
 INTERPRETER = Interpreter()
 atexit.register(INTERPRETER.close)
 
 
-def _parse(args: list[bytes]) -> tuple[list[bytes], list[bytes], list[bytes]]:
-    """Returns KEYS, ARGV, and the names that `with_keys` has added."""
-    number, *added = args[2].split(b" ", MAX_BATCH)
-    count = integer(number)
+def declared_keys(args: list[bytes]) -> list[bytes]:
+    count = integer(args[2])
     if count < 0:
         raise Error("ERR Number of keys can't be negative")
     if count > len(args) - 3:
         raise Error("ERR Number of keys can't be greater than number of args")
-    return args[3 : 3 + count], args[3 + count :], [unquote_to_bytes(name) for name in added]
-
-
-def declared_keys(args: list[bytes]) -> list[bytes]:
-    keys, _, added = _parse(args)
-    return keys + added
-
-
-def with_keys(args: list[bytes], reply: Reply) -> list[bytes] | None:
-    """If the script was undone because it used keys outside KEYS, returns a command that declares them too.
-
-    So routing and rights see every key in advance (reconnaissance, as in Calvin: Thomson et al., 2012).
-    The names follow the number of keys in its argument, percent-encoded.
-    """
-    if not (isinstance(reply, Encoded) and reply.data.startswith(_UNDECLARED_REPLY)):
-        return None
-    return [args[0], args[1], args[2] + reply.data[len(_UNDECLARED_REPLY) : -2], *args[3:]]
+    return args[3 : 3 + count]
 
 
 @command("eval", -3, reads=declared_keys, writes=declared_keys, differences=DIFFERENCES)
 @command("eval_ro", -3, reads=declared_keys, differences=DIFFERENCES)
 def eval_(db: Database, args: list[bytes]) -> Reply:
-    keys, arguments, added = _parse(args)
-    may_write = b"no-writes" not in flags_of(args[1]) and args[0].lower() == b"eval"
-    calls = _Calls(db, {*keys, *added}, may_write)
+    keys = declared_keys(args)
+    calls = _Calls(db, may_write=b"no-writes" not in flags_of(args[1]) and args[0].lower() == b"eval")
     outcome, used_before = "ok", INTERPRETER.used_seconds
     try:
-        reply = INTERPRETER.run(args[1], keys, arguments, db.version, calls.call)
-        if reply.startswith(_UNDECLARED_REPLY):  # Its writes stand, so `with_keys` must not have it repeated.
-            reply = b"-ERR the script returned: " + reply[1:]
-        return Encoded(reply)
+        return Encoded(INTERPRETER.run(args[1], keys, args[3 + len(keys) :], db.version, calls.call))
     except Error as error:
         outcome = outcome_of(error)
         raise
     finally:
         db.script_seconds += INTERPRETER.used_seconds - used_before
-        RUNS["undeclared_keys" if calls.undeclared else outcome] += 1
-        if calls.undeclared:
-            raise Error(" ".join([_UNDECLARED, *[quote(name, "{}:") for name in sorted(calls.undeclared)]]))
+        RUNS["error" if calls.refusal else outcome] += 1
+        if calls.refusal:
+            raise Error(calls.refusal)
 
 
 # Only scripts get to the next three: the front end has its own commands of these names.
@@ -136,30 +132,110 @@ def flags_of(source: bytes) -> set[bytes]:
 class _Calls:
     """Executes the commands of one run of a script."""
 
-    def __init__(self, db: Database, declared: set[bytes], may_write: bool) -> None:
+    def __init__(self, db: Database, *, may_write: bool) -> None:
+        assert isinstance(db.keyspace, OpenKeyspace)
         self._db = db
-        self._declared = declared
+        self._keyspace = db.keyspace
         self._may_write = may_write
-        self.undeclared: set[bytes] = set()
+        self.refusal = ""
+        """Why the script could not use or list keys. It then fails even if it catches the error."""
 
     def call(self, args: list[bytes], version: int) -> Any:
         db = self._db
         connection_version, db.version = db.version, version
         try:
-            missing = _checked_keys(args, self._may_write) - self._declared
-            for name in islice(missing, MAX_UNDECLARED - len(self.undeclared)):
-                db.key(name)  # Checks the length.
-                self.undeclared.add(name)
-            # Such a run is undone, but goes on to find more keys.
-            return False if missing else _to_lua(db.call(args), version)
+            return _to_lua(self._execute(args), version)
         except Error as error:
             return _to_lua(error, version)
+        except CacheServiceError as error:
+            return _to_lua(self._refuse(error_reply(error).text), version)
         finally:
             db.version = connection_version
 
+    def _execute(self, args: list[bytes]) -> Reply:
+        if args and args[0].lower() in (b"keys", b"scan"):
+            return self._keys(args) if args[0].lower() == b"keys" else self._scan(args)
+        found = _checked_command(args, self._may_write)
+        reads, writes = (
+            dict.fromkeys(names_in(args, found.reads)),
+            dict.fromkeys(names_in(args, found.writes)),
+        )
+        for name in reads | writes:
+            key = self._db.key(name)
+            if not self._keyspace.is_within_reach(key):
+                raise self._refuse(self._out_of_reach(key))
+            self._keyspace.use(key, reads=name in reads, writes=name in writes, may_write=self._may_write)
+        return self._db.call(args)
 
-def _checked_keys(args: list[bytes], may_write: bool) -> set[bytes]:
-    """Returns a command's keys. Raises Error if the script may not call it."""
+    def _refuse(self, text: str) -> Error:
+        self.refusal = self.refusal or text
+        return Error(text)
+
+    def _out_of_reach(self, key: str) -> str:
+        if not self._keyspace.has_placeholder:
+            return cross_slot(self._db.number, self._keyspace.first_key, key)
+        remedy = how_to_colocate(self._db.number)
+        return f"CROSSSLOT A script without KEYS cannot use {format_key(key)}. Pass it in KEYS, or {remedy}"
+
+    def _keys(self, args: list[bytes]) -> Reply:
+        if len(args) != 2:
+            raise Error(_WRONG_ARITY)
+        names: list[Reply] = []
+        deadline = thread_time() + interpreter.CPU_SECONDS
+        for _, found in self._steps(Glob(args[1]), "", 0):
+            names += [name for _, name in found]
+            if thread_time() > deadline:
+                raise self._refuse(
+                    "ERR the node has too many keys for KEYS in a script; use SCAN in several scripts, or "
+                    "give the database a share, so that only its own keys are searched"
+                )
+        return names
+
+    def _scan(self, args: list[bytes]) -> Reply:
+        """A cursor has a position and the order that it is in. In another order, the scan starts over."""
+        if len(args) < 2:
+            raise Error(_WRONG_ARITY)
+        check_cursor(args[1])
+        options = {name.lower(): value for name, value in zip(args[2::2], args[3::2], strict=False)}
+        count = integer(options.pop(b"count", b"1"))
+        glob, kind = Glob(options.pop(b"match", b"*")), shown(options.pop(b"type", b"")).lower()
+        if options or len(args) % 2 or count < 1:
+            raise Error(SYNTAX)
+        order = self._keyspace.scan_order() % _ORDERS
+        place = int(args[1]) // _ORDERS if int(args[1]) % _ORDERS == order else 0
+        names: list[Reply] = []
+        for step, (end, found) in enumerate(self._steps(glob, kind, place << _DROPPED_BITS)):
+            for position, name in found:
+                if len(names) >= max(count, MIN_SCAN_COUNT) and position >> _DROPPED_BITS > place:
+                    return [b"%d" % ((position >> _DROPPED_BITS) * _ORDERS + order), names]
+                place = position >> _DROPPED_BITS
+                names.append(name)
+            if step == SCAN_STEPS:
+                return [b"%d" % ((end >> _DROPPED_BITS) * _ORDERS + order), names]
+        return [b"0", names]
+
+    def _steps(self, glob: Glob, kind: str, start: int) -> Iterator[tuple[int, Iterator[tuple[int, bytes]]]]:
+        """Yields the matching names that the caller may read, like `OpenKeyspace.scan`."""
+        number = self._db.number
+        prefix = prefix_of(number, glob.prefix)
+        if not self._keyspace.can_list(prefix):
+            raise self._refuse(
+                f"CROSSSLOT KEYS and SCAN in a script need a colocated database; {how_to_colocate(number)}"
+            )
+        for end, found in self._keyspace.scan(prefix, start):
+            yield end, self._matching(found, glob, kind)
+
+    def _matching(self, found: list[tuple[int, str]], glob: Glob, kind: str) -> Iterator[tuple[int, bytes]]:
+        for position, key in found:
+            name = name_of(self._db.number, key)
+            if name is not None and glob.matches(name):
+                listed = self._keyspace.listed_kind(key)
+                if listed and kind in ("", TYPE_NAMES[listed]):
+                    yield position, name
+
+
+def _checked_command(args: list[bytes], may_write: bool) -> Command:
+    """Raises Error if the script may not call the command."""
     if not args:
         raise Error("ERR Please specify at least one argument for this call")
     name = args[0].lower()
@@ -170,10 +246,10 @@ def _checked_keys(args: list[bytes], may_write: bool) -> set[bytes]:
     try:
         found = lookup(args)
     except Error:
-        raise Error("ERR Wrong number of args calling command from script") from None
+        raise Error(_WRONG_ARITY) from None
     if not may_write and (name == b"publish" or names_in(args, found.writes)):
         raise Error("ERR Write commands are not allowed from read-only scripts.")
-    return {*names_in(args, found.reads), *names_in(args, found.writes)}
+    return found
 
 
 def _to_lua(reply: Reply, version: int) -> Any:

@@ -26,7 +26,11 @@ _BLIND_WRITES: Final = frozenset(
 
 def may_split(commands: list[list[bytes]]) -> bool:
     """Whether the commands only read, like MGET, or only write blindly, like MSET."""
-    return all(map(_is_blind, commands)) or not any(names_in(args, lookup(args).writes) for args in commands)
+    return all(map(_is_blind, commands)) or not any(map(_may_write, commands))
+
+
+def _may_write(args: list[bytes]) -> bool:
+    return args[0].lower() == b"eval" or len(names_in(args, lookup(args).writes)) > 0
 
 
 def _is_blind(args: list[bytes]) -> bool:

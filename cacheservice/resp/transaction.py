@@ -6,13 +6,14 @@ import secrets
 from itertools import count
 from typing import Final
 
+from cacheservice.keys import RESERVED
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.counters import format_integer
-from cacheservice.node.operations import Transaction
+from cacheservice.node.operations import Reach, Transaction
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import hashes, keys, lists, scripting, sets, sorted_sets, strings
-from cacheservice.resp.database import Database, cross_slot, key_of
+from cacheservice.resp.database import Database, cross_slot, key_of, prefix_of
 from cacheservice.resp.protocol import Error, encode
 from cacheservice.resp.table import lookup, names_in
 
@@ -94,17 +95,31 @@ def build(
     writes: dict[str, None] = {}
     if len(commands) > 1 and sum([len(args) for args in commands]) > MAX_TOTAL_ARGUMENTS:
         raise Error(f"ERR a transaction must have at most {MAX_TOTAL_ARGUMENTS} arguments")
+    has_script = has_eval = False
     for args in commands:
         found = lookup(args)
+        if found.name.startswith("eval"):
+            has_script, has_eval = True, has_eval or found.name == "eval"
         _declare(reads, database, names_in(args, found.reads))
         _declare(writes, database, names_in(args, found.writes))
-    operation = Transaction(reads, writes, request.run, request)
+    reach = _reach(reads, writes, database, has_eval) if has_script else None
+    operation = Transaction(reads, writes, request.run, request, reach)
     if len(operation.keys) > 1:
         _check_keys(operation.keys, database, colocation)
     check_command_count(commands)
     if writes:
         operation.request_id = next(_REQUEST_IDS)
     return operation
+
+
+def _reach(reads: dict[str, None], writes: dict[str, None], database: int, may_write: bool) -> Reach:
+    """Gives scripts without keys a placeholder in their database. If they may write, the operation does."""
+    placeholder = "" if reads or writes else prefix_of(database) + RESERVED
+    if placeholder:
+        reads[placeholder] = None
+    if may_write and not writes:
+        writes[next(iter(reads))] = None
+    return Reach(reads, writes, placeholder)
 
 
 def check_command_count(commands: list[list[bytes]]) -> None:

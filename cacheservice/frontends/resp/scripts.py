@@ -1,26 +1,25 @@
 """The script cache: turns EVALSHA into EVAL, so that the primary always gets the source.
 
-Each node keeps the scripts that it has seen. SCRIPT LOAD also stores the script in the cluster, because
+Each node keeps the scripts that it has seen. It also stores a new one in the cluster, because
 a connection pool behind a load balancer may send the next EVALSHA to another node.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from hashlib import sha1
 
+from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import run_command
 from cacheservice.frontends.resp.registry import command
 from cacheservice.resp.database import DATABASES
 from cacheservice.resp.protocol import OK, Error, Reply
-from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of, with_keys
+from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of
 from cacheservice.resp.table import integer
 from cacheservice.resp.transaction import build
 from cacheservice.server.gateway import Result, TransactionResult, resolve
-
-MAX_RUNS = 8
-"""How often a script is tried, if each run uses further keys outside KEYS."""
 
 _SHARED = b"scripts"
 """A hash of sources by digest, in the first database that clients cannot select."""
@@ -33,13 +32,7 @@ _DIGEST_BYTES = 40
 @command("evalsha", -3, DIFFERENCES)
 @command("evalsha_ro", -3, DIFFERENCES)
 async def eval_(conn: Connection, args: list[bytes]) -> Reply:
-    args = await with_source(conn, args)
-    for _ in range(MAX_RUNS):
-        reply = await run_command(conn, args)
-        if (extended := with_keys(args, reply)) is None:
-            break
-        args = extended
-    return reply
+    return await run_command(conn, await with_source(conn, args))
 
 
 async def with_source(conn: Connection, args: list[bytes]) -> list[bytes]:
@@ -48,7 +41,11 @@ async def with_source(conn: Connection, args: list[bytes]) -> list[bytes]:
     integer(args[2])
     name = args[0].lower()
     if b"sha" not in name:
-        _remember(conn, args[1])
+        flags_of(args[1])
+        if conn.port.scripts.get(digest := _digest(args[1])) is None:
+            with suppress(CacheServiceError):  # The script may run although the shared hash is unavailable.
+                await _share(conn, digest, args[1])
+            _remember(conn, args[1])
         return args
     source = await _find(conn, args[1])
     if source is None:
@@ -61,11 +58,15 @@ async def load(conn: Connection, args: list[bytes]) -> Reply:
     _check_enabled(conn)
     check_syntax(args[2])
     digest = _remember(conn, args[2])
-    store = [b"hset", _SHARED, digest, args[2]]
+    await _share(conn, digest, args[2])
+    return digest
+
+
+async def _share(conn: Connection, digest: bytes, source: bytes) -> None:
+    store = [b"hset", _SHARED, digest, source]
     usage = await _on_shared(conn, store, [b"memory", b"usage", _SHARED])
     if usage.startswith(b":") and int(usage[1:]) > _MAX_SHARED_BYTES:
         await _on_shared(conn, [b"del", _SHARED], store)
-    return digest
 
 
 @command("script|exists", -3)

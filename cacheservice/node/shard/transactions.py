@@ -10,6 +10,7 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
+from cacheservice.limits import MAX_BATCH
 from cacheservice.node.collections.edit import Edit, composed
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import pack_collection, start_of
@@ -25,6 +26,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.shard import collections, large, merging, room
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
+from cacheservice.node.shard.open_keyspace import DropStale, OpenKeyspace
 from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
@@ -35,29 +37,44 @@ _NO_RESPONSE: Final = pack_result(TransactionResult([]))
 
 
 def execute(
-    shard: Shard, clock: Clock, operation: Transaction, room: int, run: Run | None = None
+    shard: Shard,
+    clock: Clock,
+    operation: Transaction,
+    room: int,
+    run: Run | None = None,
+    drop_stale: DropStale | None = None,
+    max_keys: int = MAX_BATCH,
 ) -> tuple[Success, list[Change]]:
     """Returns the result and the changes to commit. If it raises, nothing has changed.
 
     Raises AnswerTooLarge if the two exceed `room` bytes, but would fit into a message of their own.
-    `run` replaces `Transaction.run`.
+    So does a script that uses more than `max_keys`. `run` replaces `Transaction.run`.
     """
+    keyspace: Keyspace
+    is_retry = operation.first_sent_at is not None
+    if operation.reach is None:
+        keyspace = Keyspace(shard, clock, operation)
+    else:
+        opened = OpenKeyspace(shard, clock, operation, operation.reach, drop_stale)
+        keyspace = opened
+        is_retry = (operation.request_id > 0 and opened.declare_recorded()) or is_retry
     if len(operation.keys) > 1:
-        _check_keys(shard, operation, is_retry=operation.first_sent_at is not None)
-    keyspace = Keyspace(shard, clock, operation)
+        _check_keys(shard, operation, is_retry=is_retry)
     if operation.request_id and (recorded := _recorded(shard, operation, keyspace.now)) is not None:
-        if result_bytes(operation, recorded) > room:
+        if result_bytes(operation, recorded) > room or len(operation.keys) > max_keys:
             raise too_large()
         return recorded, [merging.confirmation(shard, key) for key in operation.keys]
     if len(operation.writes) > 1:
-        shard.unconfirmed.check_room()
-        if shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES):
-            raise Postponed(_GROUP_IS_FULL)
+        _check_group(shard, operation)
     result = TransactionResult((run or operation.run)(keyspace))
-    size = result.size + sum([ROW_BYTES + len(key) + item.size for key, item in keyspace.staged.items()])
+    undeclared = keyspace.pack_undeclared() if isinstance(keyspace, OpenKeyspace) else b""
+    if undeclared:
+        _check_undeclared(shard, operation, keyspace.now, max_keys)
+    size = result.size + len(undeclared)
+    size += sum([ROW_BYTES + len(key) + item.size for key, item in keyspace.staged.items()])
     if size > room:
         raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
-    return result, _commit(shard, operation, keyspace, result) if operation.writes else []
+    return result, _commit(shard, operation, keyspace, result, undeclared) if operation.writes else []
 
 
 def merge(shard: Shard, group: list[Change]) -> list[int]:
@@ -103,6 +120,22 @@ def _check_keys(shard: Shard, operation: Transaction, *, is_retry: bool) -> None
     shard.namespaces.check_same_guarantee(operation.key, others)
 
 
+def _check_group(shard: Shard, operation: Transaction) -> None:
+    shard.unconfirmed.check_room()
+    if shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES):
+        raise Postponed(_GROUP_IS_FULL)
+
+
+def _check_undeclared(shard: Shard, operation: Transaction, now: int, max_keys: int) -> None:
+    """Repeats the checks that precede a run, now that all keys are known."""
+    if len(operation.keys) > max_keys:
+        raise too_large()
+    if operation.request_id:
+        _recorded(shard, operation, now)  # The first key has no record, so this raises if another has one.
+    if len(operation.writes) > 1:
+        _check_group(shard, operation)
+
+
 def _recorded(shard: Shard, operation: Transaction, now: int) -> Success | None:
     """Returns the result of an earlier attempt, or None if this one may be executed."""
     records = [shard.completions.recall(operation, key, False, now) for key in operation.keys]
@@ -113,12 +146,15 @@ def _recorded(shard: Shard, operation: Transaction, now: int) -> Success | None:
 
 
 def _commit(
-    shard: Shard, operation: Transaction, keyspace: Keyspace, result: TransactionResult
+    shard: Shard, operation: Transaction, keyspace: Keyspace, result: TransactionResult, undeclared: bytes
 ) -> list[Change]:
     """Stores the staged writes. Returns a change for every key; replicas confirm the unchanged ones."""
     staged, now, version = keyspace.staged, keyspace.now, shard.next_version()
     # A write that found no entry may still outdate a load in progress, or a copy in a near cache.
-    missed = [key for key in operation.writes if key not in staged and not keyspace.kind(key)]
+    placeholder = "" if operation.reach is None else operation.reach.placeholder
+    missed = [
+        key for key in operation.writes if not (key in staged or key == placeholder or keyspace.kind(key))
+    ]
     for key in missed:
         if shard.leases.is_held(key):
             staged[key] = keyspace.item(key)
@@ -155,7 +191,7 @@ def _commit(
         else:
             shard.block_restore(key)
             changes.append(merging.confirmation(shard, key))
-        if key in operation.writes:
+        if key in operation.writes and key != placeholder:
             shard.count_write(key, key in staged and key not in entries, now)
     for key in missed:
         if key not in staged:
@@ -166,7 +202,7 @@ def _commit(
     is_retry = operation.first_sent_at is not None
     for change in changes:
         if operation.request_id and (staged or is_retry):
-            record = pack_result(result) if change.key == operation.key else _NO_RESPONSE
+            record = pack_result(result) + undeclared if change.key == operation.key else _NO_RESPONSE
             record = as_retried(record) if is_retry else record
             change.attach(shard.completions.add(change.key, operation.request_id, record, version, now))
         else:

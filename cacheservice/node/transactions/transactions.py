@@ -9,10 +9,11 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.observer import CommitObserver
-from cacheservice.node.operations import Change, Result, Transaction
+from cacheservice.node.operations import Change, Result, Run, Transaction
 from cacheservice.node.replication.forked_writes import ForkedWrites, contested
 from cacheservice.node.shard import transactions
 from cacheservice.node.shard.keyspace import Keyspace
+from cacheservice.node.shard.open_keyspace import DropStale
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.transactions.queue import Outcome, TransactionQueue, postponed
 from cacheservice.node.transactions.time_share import TimeShare
@@ -25,6 +26,7 @@ class Transactions:
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
+        self._drop_stale: DropStale = ownership.drop_stale
         self._forked = forked
         self.time_share = TimeShare()
         self.queued: dict[str, int] = {}
@@ -33,12 +35,17 @@ class Transactions:
         self._in_turn: Transaction | None = None
 
     def execute(
-        self, operation: Transaction, refusal: CacheServiceError | None, room: int, observer: CommitObserver
+        self,
+        operation: Transaction,
+        refusal: CacheServiceError | None,
+        room: int,
+        observer: CommitObserver,
+        max_keys: int,
     ) -> tuple[Result, list[Change]]:
         """Returns the result and the changes to commit. If it raises, nothing has changed.
 
         Raises Postponed if the transaction has to wait, and AnswerTooLarge if it needs more than `room`
-        bytes. `refusal` is the present `Ownership.refusal`.
+        bytes, or a script more than `max_keys` keys. `refusal` is the present `Ownership.refusal`.
         """
         if refusal is not None and (operation.writes or self._ownership.has_too_few_members):
             raise refusal
@@ -51,16 +58,25 @@ class Transactions:
                 raise postponed()
         replaced: set[str] = set()
         is_listed = self._forked.is_listing and bool(operation.writes)
-        run = partial(self._run_listed, operation, replaced) if is_listed else None
+        run: Run = operation.run
+        if is_listed:
+            run = partial(self._run_listed, operation, replaced)
+        placeholder = ""
+        if operation.reach is None:
+            max_keys = len(operation.keys)
+        else:
+            run, placeholder = partial(_run_open, run, operation, observer), operation.reach.placeholder
         observer.begin_transaction(operation)
         try:
-            result, changes = transactions.execute(self._shard, self._clock, operation, room, run)
+            result, changes = transactions.execute(
+                self._shard, self._clock, operation, room, run, self._drop_stale, max_keys
+            )
         finally:
             self.time_share.record(operation.key, began, self._clock.now_ms())
         if is_listed:
             self._forked.mark_transaction(operation, changes, replaced)
         for change in changes:
-            if change.key in operation.writes:
+            if change.key in operation.writes and change.key != placeholder:
                 observer.record(operation, change.key, change)
         return result, changes
 
@@ -89,3 +105,10 @@ class Transactions:
         for key in operation.writes:
             self._forked.edited(key)
         return response
+
+
+def _run_open(run: Run, operation: Transaction, observer: CommitObserver, keyspace: Keyspace) -> list[bytes]:
+    """Runs a transaction with a `Reach`, and shows the observer all its keys before any is stored."""
+    response = run(keyspace)
+    observer.begin_transaction(operation)
+    return response

@@ -72,7 +72,7 @@ local globals = {
   tonumber = tonumber, tostring = tostring, type = type, unpack = unpack, xpcall = xpcall, _VERSION = _VERSION,
   pcall = function(...) return with_error_text(pcall(...)) end,
   math = math, string = string, table = table, os = {clock = os.clock},
-  redis = redis, server = redis, cjson = {null = newproxy()}, struct = {}, bit = {},
+  redis = redis, server = redis, cjson = {null = newproxy()}, cmsgpack = {}, struct = {}, bit = {},
 }
 for library, functions in pairs(python_libraries) do
   for name, python_function in pairs(functions) do globals[library][name] = hide(python_function) end

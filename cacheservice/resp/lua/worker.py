@@ -7,6 +7,7 @@ therefore sends RESP arrays: CALL for each `redis.call`, and then RETURN or FAIL
 from __future__ import annotations
 
 import hashlib
+import io
 import json
 import marshal
 import math
@@ -19,6 +20,7 @@ import struct
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial, reduce
 from typing import Any
 
@@ -29,6 +31,8 @@ MAX_PROCESS_BYTES = 96 << 20
 MAX_DEPTH = 100
 """Maximum nesting of the tables in a reply."""
 MAX_ERROR_BYTES = 4096
+MAX_MSGPACK_DEPTH = 16
+"""Nesting from which cmsgpack encodes tables as nil, as in Redis."""
 
 
 class Worker:
@@ -46,6 +50,12 @@ class Worker:
         libraries: dict[bytes, dict[bytes, Callable[..., Any]]] = {
             b"redis": {b"sha1hex": lambda text: hashlib.sha1(_string(text)).hexdigest().encode()},
             b"cjson": {b"encode": _to_json, b"decode": self._decode_json},
+            b"cmsgpack": {
+                b"pack": _pack_messages,
+                b"unpack": lambda packed: self._unpack_messages(packed, math.inf)[1:],
+                b"unpack_one": lambda packed, offset=0: self._unpack_messages(packed, 1, offset),
+                b"unpack_limit": self._unpack_messages,
+            },
             b"struct": {b"pack": _pack, b"unpack": _unpack, b"size": _size},
             b"bit": {b"tohex": _to_hex} | {name: partial(_bitwise, each) for name, each in _BIT.items()},
         }
@@ -115,6 +125,42 @@ class Worker:
 
         decoded = _string(text).decode("utf-8", "surrogateescape")
         return convert(json.loads(decoded, parse_int=float, strict=False))
+
+    def _unpack_messages(self, packed: Any, limit: float, offset: int = 0) -> tuple[Any, ...]:
+        """Returns the offset after up to `limit` values of MessagePack, or -1 at the end; and the values."""
+        data = _string(packed)
+        if limit < 0 or not 0 <= offset <= len(data):
+            raise ValueError(f"Invalid request to unpack with offset of {offset} and limit of {limit}.")
+        source = io.BytesIO(data)
+        source.seek(offset)
+        values: list[Any] = []
+        while source.tell() < len(data) and len(values) < limit:
+            values.append(self._from_msgpack(source))
+        return (source.tell() if source.tell() < len(data) else -1, *values)
+
+    def _from_msgpack(self, source: io.BytesIO) -> Any:
+        [marker] = _take(source, 1)
+        if marker in _MSGPACK_CONSTANTS:
+            return _MSGPACK_CONSTANTS[marker]
+        if marker < 0x80 or marker >= 0xE0:
+            return float(marker if marker < 0x80 else marker - 0x100)
+        if marker < 0xC0:
+            kind = "map" if marker < 0x90 else "array" if marker < 0xA0 else "string"
+            number = marker - _MSGPACK_SHORT[kind][0]
+        elif marker in _MSGPACK_LONG:
+            kind, layout = _MSGPACK_LONG[marker]
+            [number] = struct.unpack(layout, _take(source, struct.calcsize(layout)))
+        else:
+            raise ValueError("Bad data format in input.")
+        if kind in ("integer", "float", "string"):
+            return _take(source, number) if kind == "string" else float(number)
+        table = self._lua.table()
+        for index in range(number):
+            key = index + 1 if kind == "array" else self._from_msgpack(source)
+            if key is None or key != key:  # Lua's own error would not be caught here.
+                raise ValueError("table index is nil or NaN")
+            table[key] = self._from_msgpack(source)
+        return table
 
 
 def _no_attributes(*_: object) -> str:
@@ -201,6 +247,70 @@ def _to_json(value: Any) -> bytes:
     if max(fields) > max(10, 2 * len(fields)):
         raise ValueError("Cannot serialise table: excessively sparse array")
     return b"[%b]" % b",".join(_to_json(fields.get(index + 1)) for index in range(max(fields)))
+
+
+_MSGPACK_CONSTANTS = {0xC0: None, 0xC2: False, 0xC3: True}
+_MSGPACK_SHORT = {"integer": (0, 128), "map": (0x80, 16), "array": (0x90, 16), "string": (0xA0, 32)}
+"""The first marker and the number of markers that contain a value or length themselves."""
+_MSGPACK_LONG = {
+    first + index: (kind, ">" + letter)
+    for kind, first, letters in (
+        ("float", 0xCA, "fd"),
+        ("integer", 0xCC, "BHIQbhiq"),
+        ("string", 0xD9, "BHI"),
+        ("array", 0xDC, "HI"),
+        ("map", 0xDE, "HI"),
+    )
+    for index, letter in enumerate(letters)
+}
+"""The markers that are followed by a value or length, the shortest of each kind first."""
+
+
+def _take(source: io.BytesIO, size: int) -> bytes:
+    data = source.read(size)
+    if len(data) < size:
+        raise ValueError("Missing bytes in input.")
+    return data
+
+
+def _pack_messages(*values: Any) -> bytes:
+    if not values:
+        raise ValueError("MessagePack pack needs input.")
+    return b"".join(_to_msgpack(value, 0) for value in values)
+
+
+def _to_msgpack(value: Any, depth: int) -> bytes:
+    """Encodes a value as lua-cmsgpack does. Functions and the like become nil."""
+    if isinstance(value, bool):
+        return b"\xc3" if value else b"\xc2"
+    if isinstance(value, bytes):
+        return _msgpack_head("string", len(value)) + value
+    if isinstance(value, int | float):
+        if -(2**63) <= value < 2**63 and value == int(value):
+            return struct.pack("b", int(value)) if -32 <= value < 0 else _msgpack_head("integer", int(value))
+        return _msgpack_head("float", float(value))
+    if lua_type(value) != "table" or depth == MAX_MSGPACK_DEPTH:
+        return b"\xc0"
+    pairs = list(value.items())
+    if all(type(key) is int and 0 < key <= len(pairs) for key, _ in pairs):
+        kind, items = "array", [each for _, each in sorted(pairs, key=operator.itemgetter(0))]
+    else:
+        kind, items = "map", [each for pair in pairs for each in pair]
+    return _msgpack_head(kind, len(pairs)) + b"".join(_to_msgpack(each, depth + 1) for each in items)
+
+
+def _msgpack_head(kind: str, number: Any) -> bytes:
+    """Returns the shortest exact encoding of a number, or of the length of a string, array or map."""
+    first, count = _MSGPACK_SHORT.get(kind, (0, 0))
+    if 0 <= number < count:
+        return bytes([first + number])
+    for marker, (each, layout) in _MSGPACK_LONG.items():
+        if each == kind:
+            with suppress(struct.error, OverflowError):
+                packed = struct.pack(layout, number)
+                if layout == ">d" or struct.unpack(layout, packed)[0] == number:
+                    return bytes([marker]) + packed
+    raise ValueError(f"{kind} is too large for MessagePack")
 
 
 _SIZES = {"b": 1, "B": 1, "h": 2, "H": 2, "i": 4, "I": 4, "l": 8, "L": 8, "T": 8}

@@ -68,8 +68,11 @@ def required_rights(operation: Operation) -> Sequence[tuple[Action, str]]:
             joined = () if operation.join is None else (operation.join.prefix,)
             return [("read", name) for name in (key, *operation.others, *joined)]
         case ops.Transaction():
-            reads: list[tuple[Action, str]] = [("read", name) for name in operation.reads]
-            return [*reads, *[("write", name) for name in operation.writes]]
+            if operation.reach is not None and operation.reach.placeholder:
+                return ()
+            declared = operation.reach or operation
+            reads: list[tuple[Action, str]] = [("read", name) for name in declared.reads]
+            return [*reads, *[("write", name) for name in declared.writes]]
         case ops.Set() | ops.Delete() | ops.Touch():
             return (("write", key),)
         case ops.WriteCollection() if isinstance(operation.request, ListPushRequest):
@@ -279,10 +282,15 @@ class Access:
         return found
 
     def denied_operations(self, caller: Caller, operations: Sequence[Operation]) -> Errors:
-        """Returns the errors of the forbidden operations, by position. Raises Overloaded beyond the rate."""
+        """Returns the errors of the forbidden operations, by position. Raises Overloaded beyond the rate.
+
+        A script gets the caller's rights, so that its primary can check the keys that it has not declared.
+        """
         principal = self._throttled(caller, len(operations))
         denied: Errors = {}
         for row, operation in enumerate(operations):
+            if isinstance(operation, ops.Transaction) and (reach := operation.reach) is not None:
+                reach.readable, reach.writable = principal.read.prefixes, principal.write.prefixes
             for action, key in required_rights(operation):
                 permission: Permission = getattr(principal, action)
                 if not permission.allows(key):

@@ -139,6 +139,9 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                 transaction.commands.add(arguments=args)
             for watched, version in sent.watched.items():
                 transaction.watched.add(key=watched, state=version)
+            if operation.reach is not None:
+                transaction.readable.extend(operation.reach.readable)
+                transaction.writable.extend(operation.reach.writable)
 
 
 def fill_request_ids(forward: peer_pb2.ForwardRequest, operations: list[Operation]) -> None:
@@ -276,6 +279,9 @@ def _transaction(request: peer_pb2.Transaction, bounds: Bounds) -> Transaction:
     try:
         if not bounds.allows_scripts and any(args[0].lower() in SCRIPT_COMMANDS for args in commands):
             raise Error(DISABLED)
-        return build(commands, request.protocol_version, request.database, watched)
+        operation = build(commands, request.protocol_version, request.database, watched)
     except Error as error:
         raise InvalidArgument.of("commands", "valid on the key's primary", ascii(error.text)) from None
+    if operation.reach is not None:
+        operation.reach.readable, operation.reach.writable = tuple(request.readable), tuple(request.writable)
+    return operation

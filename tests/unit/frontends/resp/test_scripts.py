@@ -33,6 +33,16 @@ RESULTS: dict[str, Any] = {
     """return cjson.encode(cjson.decode('{"é/":[1.5,null,true,[]]}'))""": (
         r'{"é\/":[1.5,null,true,{}]}'.encode()
     ),
+    "return cmsgpack.pack({1, -1, -33, 200, 2^32, 1.5, 0.1, 'a', {}, {k=false}}, nil)": bytes.fromhex(
+        "9a 01 ff d0df ccc8 cf0000000100000000 ca3fc00000 cb3fb999999999999a a161 90 81a16bc2 c0"
+    ),
+    "return {cmsgpack.unpack(cmsgpack.pack({-300, {('x'):rep(40)}}, 2^40, true))}": [
+        [-300, [b"x" * 40]],
+        2**40,
+        1,
+    ],
+    "return cmsgpack.unpack(cmsgpack.pack({a={[5]='b'}})).a[5]": b"b",
+    "return {cmsgpack.unpack_one(cmsgpack.pack(7, 8, 9), 1)}": [2, 8],
     "return {bit.bor(1, 2, 4), bit.lshift(1, 31), bit.arshift(-8, 1), bit.tohex(255, -2)}": [
         7,
         -(2**31),
@@ -44,7 +54,7 @@ FAILURES = {
     "error('no')": "ERR user_script:1: no script: ",
     "redis.call('lpop', 'k')": ", on @user_script:1.",
     "redis.pcall('get', 'other')": "CROSSSLOT",
-    "redis.call('get', '{k}' .. math.random())": "must declare these keys",
+    "cmsgpack.unpack('\\146\\1')": "Missing bytes in input",
     "redis.call('eval', 'return 1', 0)": "not allowed from script",
     "redis.call('get', {})": "must be strings or integers",
     "x = 1": "Attempt to modify a readonly table",
@@ -94,11 +104,56 @@ async def test_a_script_with_undeclared_keys_writes_and_publishes_once(cluster: 
     assert [(await subscriber.receive())[2] for _ in range(2)] == [b"1", b"end"]
 
 
-async def test_a_script_that_imitates_undeclared_keys_writes_once(redis: RedisClient) -> None:
-    text = "the script must declare these keys in KEYS: {k}a"
-    script = f"redis.call('incr', KEYS[1]) return redis.error_reply('ERR {text}')"
-    assert text in await redis(["EVAL", script, "1", "k"])
-    assert await redis("GET k") == b"1"
+async def test_a_script_computes_with_the_keys_that_it_derives(redis: RedisClient) -> None:
+    script = """
+        local n = 1 while redis.call('exists', KEYS[1] .. n) == 1 do n = n + 1 end
+        redis.call('set', KEYS[1] .. n, 1) return n"""
+    call: list[str | bytes] = ["EVAL", script, "1", "{k}"]
+    replies = await redis.pipeline("MULTI", *[call] * 12, "EXEC")
+    assert replies[-1] == list(range(1, 13))
+
+
+async def test_a_script_needs_a_colocated_database_for_unrelated_keys(redis: RedisClient) -> None:
+    for call, keys in (("'get', 'a'", ["0"]), ("'get', 'a'", ["1", "b"]), ("'keys', '*'", ["1", "b"])):
+        refusal = await redis(["EVAL", f"redis.pcall({call})", *keys])
+        assert refusal.startswith("CROSSSLOT")
+        assert 'colocate = true in [namespaces."@db0"]' in refusal
+
+
+SCAN_ALL = """
+    local cursor, pages, names = 0, 0, {}
+    repeat
+        local page = redis.call('scan', cursor, 'match', ARGV[1], 'type', ARGV[2])
+        cursor, pages = tonumber(page[1]), pages + 1
+        for _, name in ipairs(page[2]) do names[#names + 1] = name end
+    until cursor == 0
+    return {pages, names}"""
+
+
+@pytest.mark.parametrize("database", [0, 1])
+async def test_a_script_without_keys_lists_and_changes_its_colocated_database(database: int) -> None:
+    namespaces = {f"@db{database}": {"colocate": True}, "@db2": {"colocate": True}}
+    names = [b"p:%d" % number for number in range(250)]
+    async with redis_cluster(2, redis_scripts=True, namespaces=namespaces) as cluster:
+        for node_id in ("n1", "n2"):
+            redis = await cluster.connect(node_id)
+            await redis.pipeline("SELECT 2", "SET p:other 1", f"SELECT {database}", "SADD set a")
+            await redis(["MSET", *[each for name in names for each in (name, b"1")]])
+            pages, scanned = await redis(["EVAL_RO", SCAN_ALL, "0", "[ps]*", "string"])
+            assert (pages, sorted(scanned)) == (3, sorted(names))
+            script = """
+                redis.call('del', unpack(redis.call('keys', 'p:*'))) redis.call('incr', 'new')
+                local left = redis.call('keys', '*') table.sort(left) return left"""
+            assert await redis(["EVAL", script, "0"]) == [b"new", b"set"]
+            assert sorted(await redis("KEYS *")) == [b"new", b"set"]
+        assert await redis("GET new") == b"2"
+
+
+async def test_a_script_that_one_node_has_run_is_known_to_all() -> None:
+    async with redis_cluster(2, redis_scripts=True) as cluster:
+        first, second = await cluster.connect("n1"), await cluster.connect("n2")
+        digest = await first(["EVAL", "return redis.sha1hex(ARGV[1])", "0", "return redis.sha1hex(ARGV[1])"])
+        assert await second(["EVALSHA", digest, "0", "return redis.sha1hex(ARGV[1])"]) == digest
 
 
 async def test_a_script_sees_neither_the_host_nor_earlier_scripts(redis: RedisClient) -> None:
