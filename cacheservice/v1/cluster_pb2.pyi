@@ -135,6 +135,7 @@ class Member(_message.Message):
     PROTOCOL_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     CANDIDATE_SINCE_FIELD_NUMBER: _builtins.int
+    COLOCATED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Its identity on the ring, 1 to 253 bytes; stays when the address changes."""
     address: _builtins.str
@@ -176,6 +177,12 @@ class Member(_message.Message):
     the node id over from another one. Of two processes with one id, the one with the lower value counts, and then
     the one with the higher epoch.
     """
+    @_builtins.property
+    def colocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The namespaces that its settings colocate, at most 32; "@db0" stands for the keys of Redis's database 0. If any
+        member in the ring names a namespace, all its keys have one position; see docs/reference/client-protocol.md.
+        """
+
     def __init__(
         self,
         *,
@@ -196,10 +203,11 @@ class Member(_message.Message):
         protocol: _builtins.int = ...,
         snapshot: _builtins.int = ...,
         candidate_since: _builtins.int = ...,
+        colocated: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "colocated", b"colocated", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -239,7 +239,7 @@ class CollectionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetCombine(self, request, context):
-        """Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent.
+        """Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

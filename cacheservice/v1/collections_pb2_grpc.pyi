@@ -94,7 +94,7 @@ class CollectionServiceStub:
     SetMembers: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetMembersRequest, _collections_pb2.SetMembersResponse]
     """Reads members of a set: by page, or at random. Idempotent."""
     SetCombine: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetCombineRequest, _collections_pb2.SetCombineResponse]
-    """Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent."""
+    """Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent."""
 
 @_typing.type_check_only
 class CollectionServiceAsyncStub(CollectionServiceStub):
@@ -134,7 +134,7 @@ class CollectionServiceAsyncStub(CollectionServiceStub):
     SetMembers: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetMembersRequest, _collections_pb2.SetMembersResponse]  # type: ignore[assignment]
     """Reads members of a set: by page, or at random. Idempotent."""
     SetCombine: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetCombineRequest, _collections_pb2.SetCombineResponse]  # type: ignore[assignment]
-    """Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent."""
+    """Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent."""
 
 class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
     """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas."""
@@ -273,6 +273,6 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.SetCombineRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.SetCombineResponse, _abc.Awaitable[_collections_pb2.SetCombineResponse]]:
-        """Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent."""
+        """Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent."""
 
 def add_CollectionServiceServicer_to_server(servicer: CollectionServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -30,6 +30,7 @@ class RingMember(_message.Message):
     FAILURE_DOMAIN_FIELD_NUMBER: _builtins.int
     VIRTUAL_NODES_FIELD_NUMBER: _builtins.int
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    COLOCATED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     zone: _builtins.str
@@ -42,6 +43,10 @@ class RingMember(_message.Message):
     """Its virtual nodes per unit of weight."""
     replication_factor: _builtins.int
     """The number of copies that it asks for."""
+    @_builtins.property
+    def colocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The namespaces that it asks to colocate."""
+
     def __init__(
         self,
         *,
@@ -51,10 +56,11 @@ class RingMember(_message.Message):
         failure_domain: _builtins.str = ...,
         virtual_nodes: _builtins.int = ...,
         replication_factor: _builtins.int = ...,
+        colocated: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure_domain", b"failure_domain", "node_id", b"node_id", "replication_factor", b"replication_factor", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["colocated", b"colocated", "failure_domain", b"failure_domain", "node_id", b"node_id", "replication_factor", b"replication_factor", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

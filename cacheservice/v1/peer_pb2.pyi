@@ -647,7 +647,7 @@ Global___Operation: _TypeAlias = Operation  # noqa: Y015
 
 @_typing.final
 class Transaction(_message.Message):
-    """Redis commands that run atomically on keys with one hash tag."""
+    """Redis commands that run atomically on keys with one hash tag, or of one colocated namespace."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -701,6 +701,8 @@ class Transaction(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     WATCHED_FIELD_NUMBER: _builtins.int
+    READABLE_FIELD_NUMBER: _builtins.int
+    WRITABLE_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """The version of RESP in which the replies are encoded: 2 or 3."""
     database: _builtins.int
@@ -713,6 +715,14 @@ class Transaction(_message.Message):
     def watched(self) -> _containers.RepeatedCompositeFieldContainer[Global___Transaction.Watched]:
         """The keys of WATCH."""
 
+    @_builtins.property
+    def readable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With a script: the prefixes of the keys that the caller may read. The empty prefix stands for all keys."""
+
+    @_builtins.property
+    def writable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The same for writing."""
+
     def __init__(
         self,
         *,
@@ -720,10 +730,12 @@ class Transaction(_message.Message):
         protocol_version: _builtins.int = ...,
         database: _builtins.int = ...,
         watched: _abc.Iterable[Global___Transaction.Watched] | None = ...,
+        readable: _abc.Iterable[_builtins.str] | None = ...,
+        writable: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "database", b"database", "protocol_version", b"protocol_version", "watched", b"watched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "database", b"database", "protocol_version", b"protocol_version", "readable", b"readable", "watched", b"watched", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1774,6 +1786,7 @@ class ExportCursor(_message.Message):
     BOUNDS_FIELD_NUMBER: _builtins.int
     ROWS_PER_SECOND_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
+    SECTIONS_FIELD_NUMBER: _builtins.int
     export_id: _builtins.bytes
     """16 random bytes, by which nodes find their index for the export."""
     founded: _builtins.int
@@ -1782,9 +1795,11 @@ class ExportCursor(_message.Message):
     """Configuration.lost_in at the export's start."""
     rows_per_second: _builtins.int
     """The caller's rate limit at the export's start, which bounds the pages; 0 for none."""
+    sections: _builtins.int
+    """A checksum of the colocated namespaces at the export's start, each of which is a section."""
     @_builtins.property
     def bounds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The start and end of up to 1,024 unread ranges, ascending: guarantee (1 byte), ring position (8 bytes), key."""
+        """The start and end of up to 1,024 unread ranges, ascending: section (1 byte), ring position (8 bytes), key."""
 
     @_builtins.property
     def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1799,10 +1814,11 @@ class ExportCursor(_message.Message):
         bounds: _abc.Iterable[_builtins.bytes] | None = ...,
         rows_per_second: _builtins.int = ...,
         missing: _abc.Iterable[_builtins.str] | None = ...,
+        sections: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "lost_in", b"lost_in", "missing", b"missing", "rows_per_second", b"rows_per_second"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "lost_in", b"lost_in", "missing", b"missing", "rows_per_second", b"rows_per_second", "sections", b"sections"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -235,8 +235,11 @@ type Member struct {
 	// the node id over from another one. Of two processes with one id, the one with the lower value counts, and then
 	// the one with the higher epoch.
 	CandidateSince uint64 `protobuf:"varint,18,opt,name=candidate_since,json=candidateSince,proto3" json:"candidate_since,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The namespaces that its settings colocate, at most 32; "@db0" stands for the keys of Redis's database 0. If any
+	// member in the ring names a namespace, all its keys have one position; see docs/reference/client-protocol.md.
+	Colocated     []string `protobuf:"bytes,50,rep,name=colocated,proto3" json:"colocated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Member) Reset() {
@@ -386,6 +389,13 @@ func (x *Member) GetCandidateSince() uint64 {
 		return x.CandidateSince
 	}
 	return 0
+}
+
+func (x *Member) GetColocated() []string {
+	if x != nil {
+		return x.Colocated
+	}
+	return nil
 }
 
 // The cluster as one node sees it: enough to compute the ring.
@@ -706,7 +716,7 @@ var File_cacheservice_v1_cluster_proto protoreflect.FileDescriptor
 const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x1dcacheservice/v1/cluster.proto\x12\x0fcacheservice.v1\"\x11\n" +
-	"\x0fDescribeRequest\"\xae\x04\n" +
+	"\x0fDescribeRequest\"\xcc\x04\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x122\n" +
@@ -725,7 +735,8 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\x12replication_factor\x18\x0e \x01(\rR\x11replicationFactor\x12\x1a\n" +
 	"\bprotocol\x18\x0f \x01(\rR\bprotocol\x12\x1a\n" +
 	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12'\n" +
-	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSinceJ\x04\b\x11\x10\x12R\boutlived\"\xd6\x02\n" +
+	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\x12\x1c\n" +
+	"\tcolocated\x182 \x03(\tR\tcolocatedJ\x04\b\x11\x10\x12R\boutlived\"\xd6\x02\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +

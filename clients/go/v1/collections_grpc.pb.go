@@ -105,7 +105,7 @@ type CollectionServiceClient interface {
 	SetContains(ctx context.Context, in *SetContainsRequest, opts ...grpc.CallOption) (*SetContainsResponse, error)
 	// Reads members of a set: by page, or at random. Idempotent.
 	SetMembers(ctx context.Context, in *SetMembersRequest, opts ...grpc.CallOption) (*SetMembersResponse, error)
-	// Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent.
+	// Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent.
 	SetCombine(ctx context.Context, in *SetCombineRequest, opts ...grpc.CallOption) (*SetCombineResponse, error)
 }
 
@@ -325,7 +325,7 @@ type CollectionServiceServer interface {
 	SetContains(context.Context, *SetContainsRequest) (*SetContainsResponse, error)
 	// Reads members of a set: by page, or at random. Idempotent.
 	SetMembers(context.Context, *SetMembersRequest) (*SetMembersResponse, error)
-	// Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent.
+	// Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent.
 	SetCombine(context.Context, *SetCombineRequest) (*SetCombineResponse, error)
 	mustEmbedUnimplementedCollectionServiceServer()
 }

@@ -60,6 +60,7 @@ export interface Member {
   protocol: number;
   snapshot: bigint;
   candidateSince: bigint;
+  colocated: string[];
 }
 
 export interface Topology {
@@ -153,6 +154,7 @@ function createBaseMember(): Member {
     protocol: 0,
     snapshot: 0n,
     candidateSince: 0n,
+    colocated: [],
   };
 }
 
@@ -223,6 +225,9 @@ export const Member: MessageFns<Member> = {
         throw new globalThis.Error("value provided for field message.candidateSince of type uint64 too large");
       }
       writer.uint32(144).uint64(message.candidateSince);
+    }
+    for (const v of message.colocated) {
+      writer.uint32(402).string(v!);
     }
     return writer;
   },
@@ -376,6 +381,14 @@ export const Member: MessageFns<Member> = {
             message.candidateSince = reader.uint64() as bigint;
             continue;
           }
+          case 50: {
+            if (tag !== 402) {
+              break;
+            }
+
+            message.colocated.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -414,6 +427,7 @@ export const Member: MessageFns<Member> = {
     message.candidateSince = (object.candidateSince !== undefined && object.candidateSince !== null)
       ? BigInt(object.candidateSince)
       : 0n;
+    message.colocated = object.colocated?.map((e) => e) || [];
     return message;
   },
 };
