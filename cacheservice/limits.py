@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-MAX_KEY_BYTES: Final = 1024
+MAX_KEY_BYTES: Final = 3 * 1024
+"""Maximum size of a key in UTF-8. The offsets in store/table.py allow little more."""
 MAX_TAG_BYTES: Final = 128
 MAX_TAGS: Final = 16
 MAX_INVALIDATED_TAGS: Final = 1_000
@@ -15,8 +16,8 @@ MAX_FLUSH_SECONDS: Final = 3_600
 """Maximum duration of a gradual flush. The minimum is one second."""
 MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
-MAX_MEMBER_BYTES: Final = 1024
-"""Maximum size of a member of a set, and of a field of a hash."""
+MAX_MEMBER_BYTES: Final = MAX_KEY_BYTES
+"""Maximum size of a member of a set, and of a field of a hash. Either may name a key."""
 MAX_PAGE_BYTES: Final = 2 * 1024 * 1024
 """Maximum size of a page of a collection, unless it has a single element."""
 MAX_POP_BYTES: Final = 1024 * 1024

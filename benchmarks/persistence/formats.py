@@ -90,7 +90,7 @@ def read_sqlite(path: Path) -> Iterator[SnapshotRow]:
 
 
 def write_lmdb(path: Path, blocks: Blocks) -> None:
-    """Rows are appended under numbers: that is fastest, and LMDB's keys end at 511 bytes, ours at 1,024."""
+    """Rows are appended under numbers: that is fastest, and LMDB's keys end at 511 bytes, ours at 3,072."""
     rows = (b"%s\0%s" % (key.encode(), packed) for block in blocks for key, packed in block.rows)
     with (
         lmdb.open(str(path), map_size=LMDB_MAP_BYTES, subdir=False, lock=False) as database,

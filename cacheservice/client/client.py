@@ -119,7 +119,7 @@ class Client(Commands[Value]):
     Create one client per process and share it among all tasks of an event loop: operations that are requested
     at about the same time are sent as one batch.
 
-    Keys are str of 1 to 1,024 bytes in UTF-8. Values are bytes, or whatever `codec` encodes. All methods
+    Keys are str of 1 to 3,072 bytes in UTF-8. Values are bytes, or whatever `codec` encodes. All methods
     raise the errors of cacheservice.errors, and TypeError for arguments of a wrong type. If a node does not
     respond, operations on keys are retried on other nodes; increments, conditional writes and writes of
     collections take effect only once.

@@ -11,12 +11,14 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
 
-from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
+from cacheservice.limits import MAX_TAG_BYTES
 
+MAX_SPELLED_BYTES: Final = 1024
+"""Maximum size of a shortened key. With another size, a program would not invalidate an older one's keys."""
 _HASH_MARK: Final = "#"
 _HASH_BYTES: Final = 64
 _MAX_CHARACTER_BYTES: Final = 4
-_MAX_UNHASHED_BYTES: Final = MAX_KEY_BYTES - _MAX_CHARACTER_BYTES
+_MAX_UNHASHED_BYTES: Final = MAX_SPELLED_BYTES - _MAX_CHARACTER_BYTES
 """Maximum size of a key without a hash, in bytes. Keys with a hash are longer, so the two never collide."""
 _SEPARATOR: Final = ":"
 _MARKED: Final = re.compile(r"None|'.*|\w+\(.*\)|", re.DOTALL)
@@ -68,11 +70,11 @@ def bounded(key: str) -> str:
     data = key.encode(errors="surrogatepass")
     if len(data) <= _MAX_UNHASHED_BYTES:
         return key
-    begin = data[: MAX_KEY_BYTES - _HASH_BYTES - len(_HASH_MARK)].decode(errors="ignore")
+    begin = data[: MAX_SPELLED_BYTES - _HASH_BYTES - len(_HASH_MARK)].decode(errors="ignore")
     return f"{begin}{_HASH_MARK}{sha256(data).hexdigest()}"
 
 
-def shorten(text: str, max_bytes: int = MAX_KEY_BYTES) -> str:
+def shorten(text: str, max_bytes: int = MAX_SPELLED_BYTES) -> str:
     """Returns a key or tag of at most `max_bytes`: the text itself, or its prefix and a hash of the whole."""
     longest = max_bytes - _HASH_ROOM
     if text.isascii() and len(text) <= longest:

@@ -14,7 +14,7 @@ from cacheservice.node.tasks import resolve
 from cacheservice.telemetry.latency import LOAD, WaitingFor
 
 WAITER_BYTES = 8 * 1024
-"""Approximate size of a wait, with its task and the longest key."""
+"""Approximate size of a wait, with its task and key."""
 FIRST_POLL_MS = 5
 MAX_POLL_MS = 250
 BACKOFF_FACTOR = 1.5

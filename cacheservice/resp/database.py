@@ -22,6 +22,7 @@ from cacheservice.errors import (
 from cacheservice.keys import (
     DATABASE_MARK,
     ESCAPED_MARK,
+    RESERVED,
     is_in_database_0,
     prefix_to_text,
     to_bytes,
@@ -45,17 +46,36 @@ An uncompiled node needs 0.2 s for a pipeline of 3,000 HSET. A node that pauses 
 """
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
+_ALWAYS_FITS: Final = MAX_KEY_BYTES // 4
+"""Number of characters up to which no key is too long in UTF-8."""
 _LOOKUPS_PER_CHECK: Final = 8
 """Reading the CPU time is a system call, which a command on one key does not need."""
 
 
 def key_of(number: int, name: bytes) -> str:
     """Returns the key for a name in a database. Raises Error if it is too long."""
-    key = _qualified(number, to_text(name if len(name) <= MAX_KEY_BYTES else name[: MAX_KEY_BYTES + 1]))
-    if len(key) > MAX_KEY_BYTES // 4 and len(key.encode()) > MAX_KEY_BYTES:
+    key = _unchecked_key(number, name)
+    if _is_too_long(key):
         size = max(len(name), len(key.encode()))
         raise Error(f"ERR key must be at most {MAX_KEY_BYTES} bytes, got {size} bytes")
     return key
+
+
+def sought_key(number: int, name: bytes) -> str:
+    """Returns the key to read or delete for a name. For one that is too long, no command can write that key.
+
+    It begins like the name, and so has the same namespace and rights.
+    """
+    key = _unchecked_key(number, name)
+    return key[: _ALWAYS_FITS - 1] + RESERVED if _is_too_long(key) else key
+
+
+def _unchecked_key(number: int, name: bytes) -> str:
+    return _qualified(number, to_text(name if len(name) <= MAX_KEY_BYTES else name[: MAX_KEY_BYTES + 1]))
+
+
+def _is_too_long(key: str) -> bool:
+    return len(key) > _ALWAYS_FITS and len(key.encode()) > MAX_KEY_BYTES
 
 
 def prefix_of(number: int, start: bytes = b"") -> str:
@@ -197,19 +217,26 @@ class Database:
         return reply
 
     def key(self, name: bytes) -> str:
+        self._count_lookup()
+        return key_of(self.number, name)
+
+    def sought(self, name: bytes) -> str:
+        self._count_lookup()
+        return sought_key(self.number, name)
+
+    def _count_lookup(self) -> None:
         self._lookups += 1
         if self._lookups % _LOOKUPS_PER_CHECK == 0:
             self.check_time()
-        return key_of(self.number, name)
 
     def kind(self, name: bytes) -> str:
-        return self.keyspace.kind(self.key(name))
+        return self.keyspace.kind(self.sought(name))
 
     def ttl_ms(self, name: bytes) -> int:
-        return self.keyspace.ttl_ms(self.key(name))
+        return self.keyspace.ttl_ms(self.sought(name))
 
     def get(self, name: bytes) -> bytes | None:
-        return self.keyspace.get(self.key(name))
+        return self.keyspace.get(self.sought(name))
 
     def set(self, name: bytes, value: bytes, ttl_ms: int = 0, exact: bool = False) -> None:
         self.keyspace.set(self.key(name), value, ttl_ms, exact)
@@ -221,13 +248,13 @@ class Database:
         self.keyspace.check_counter(self.key(name))
 
     def delete(self, name: bytes) -> bool:
-        return self.keyspace.delete(self.key(name))
+        return self.keyspace.delete(self.sought(name))
 
     def expire(self, name: bytes, ttl_ms: int) -> None:
         self.keyspace.expire(self.key(name), ttl_ms)
 
     def collection(self, name: bytes) -> StoredCollection:
-        return self.keyspace.collection(self.key(name))
+        return self.keyspace.collection(self.sought(name))
 
     def edit(self, name: bytes, edit: Edit | None) -> None:
         if edit is not None:

@@ -56,7 +56,7 @@ def type_(db: Database, args: list[bytes]) -> Reply:
 @command("rename", 3, reads=FIRST, writes=ALL, differences=NOT_ATOMIC)
 @command("renamenx", 3, reads=FIRST, writes=ALL, differences=ONE_TAG)
 def rename(db: Database, args: list[bytes]) -> Reply:
-    entry, replaces = db.keyspace.dump(db.key(args[1])), args[0].lower() == b"rename"
+    entry, replaces = db.keyspace.dump(db.sought(args[1])), args[0].lower() == b"rename"
     if entry is None:
         raise Error(NO_SUCH_KEY)
     if not replaces and db.kind(args[2]):
@@ -72,7 +72,7 @@ def copy(db: Database, args: list[bytes]) -> Reply:
     replaces = copy_replaces(args, db.number)
     if args[1] == args[2]:
         raise Error("ERR source and destination objects are the same")
-    entry = db.keyspace.dump(db.key(args[1]))
+    entry = db.keyspace.dump(db.sought(args[1]))
     if entry is None or (db.kind(args[2]) and not replaces):
         return 0
     db.keyspace.restore(db.key(args[2]), entry)
@@ -94,7 +94,7 @@ def copy_replaces(args: list[bytes], database: int) -> bool:
 
 @command("dump", 2, reads=FIRST, differences=_OWN_FORMAT)
 def dump(db: Database, args: list[bytes]) -> Reply:
-    entry = db.keyspace.dump(db.key(args[1]), is_portable=True)
+    entry = db.keyspace.dump(db.sought(args[1]), is_portable=True)
     if entry is None:
         return None
     tags = "".join([tag + "\0" for tag in entry.tags]).encode()
@@ -134,7 +134,7 @@ def memory(db: Database, args: list[bytes]) -> Reply:
         raise wrong_arity("memory|usage")
     if args[3:] and (len(args) != 5 or args[3].lower() != b"samples" or integer(args[4]) < 0):
         raise Error(SYNTAX)
-    item = db.keyspace.item(db.key(args[2]))
+    item = db.keyspace.item(db.sought(args[2]))
     return (
         max(ENTRY_OVERHEAD.values()) + len(args[2]) + len(item.data) + contents_bytes(item.data)
         if item.kind

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.node.shard.colocation import Colocation
-from cacheservice.resp.database import key_of
+from cacheservice.resp.database import key_of, sought_key
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply
 from cacheservice.resp.table import lookup, names_in
-from cacheservice.resp.transaction import check_command_count
+from cacheservice.resp.transaction import DELETIONS, check_command_count
 
 MAX_PARTS: Final = 100_000
 PART_BYTES: Final = 600
@@ -72,9 +72,11 @@ class Split:
 
     def _add(self, args: list[bytes]) -> tuple[int, int]:
         found = lookup(args)
-        names = names_in(args, found.writes) or names_in(args, found.reads) or [b""]
-        tag = self._colocation.tag_of(key_of(self._database, names[0]))
-        group = self._group_of.setdefault(tag, len(self.groups))
+        written = names_in(args, found.writes)
+        name = (written or names_in(args, found.reads) or [b""])[0]
+        must_fit = bool(written) and found.name not in DELETIONS
+        key = key_of(self._database, name) if must_fit else sought_key(self._database, name)
+        group = self._group_of.setdefault(self._colocation.tag_of(key), len(self.groups))
         if group == len(self.groups):
             self.groups.append([])
         self.groups[group].append(args)

@@ -13,13 +13,15 @@ from cacheservice.node.operations import Reach, Transaction
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import hashes, keys, lists, scripting, sets, sorted_sets, strings
-from cacheservice.resp.database import Database, cross_slot, key_of, prefix_of
+from cacheservice.resp.database import Database, cross_slot, key_of, prefix_of, sought_key
 from cacheservice.resp.protocol import Error, encode
 from cacheservice.resp.table import lookup, names_in
 
 COMMAND_MODULES: Final = [strings, keys, hashes, lists, sets, sorted_sets, scripting]
 """Importing these modules fills the table of commands."""
 MAX_TOTAL_ARGUMENTS: Final = 250_000
+DELETIONS: Final = ("del", "unlink")
+"""The writes for which a key that is too long is merely missing."""
 EXPIRY_ONLY: Final = 1
 """In `watched` without commands: the caller does not need the key's state, which may take memory."""
 
@@ -100,8 +102,8 @@ def build(
         found = lookup(args)
         if found.name.startswith("eval"):
             has_script, has_eval = True, has_eval or found.name == "eval"
-        _declare(reads, database, names_in(args, found.reads))
-        _declare(writes, database, names_in(args, found.writes))
+        _declare(reads, database, names_in(args, found.reads), False)
+        _declare(writes, database, names_in(args, found.writes), found.name not in DELETIONS)
     reach = _reach(reads, writes, database, has_eval) if has_script else None
     operation = Transaction(reads, writes, request.run, request, reach)
     if len(operation.keys) > 1:
@@ -127,11 +129,11 @@ def check_command_count(commands: list[list[bytes]]) -> None:
         raise Error(f"ERR a transaction must have at most {MAX_BATCH} commands on keys that are together")
 
 
-def _declare(declared: dict[str, None], database: int, names: list[bytes]) -> None:
+def _declare(declared: dict[str, None], database: int, names: list[bytes], must_fit: bool) -> None:
     for name in names:
         if len(declared) > MAX_BATCH:
             return  # `_check_keys` refuses them in any case.
-        declared[key_of(database, name)] = None
+        declared[key_of(database, name) if must_fit else sought_key(database, name)] = None
 
 
 def _check_keys(declared: list[str], database: int, colocation: Colocation | None) -> None:

@@ -15,7 +15,7 @@ from cacheservice.store.slots import FIRST_SLOT, PAGE_SHIFT, PAGE_SLOTS, capacit
 SMALL_BYTES: Final = 512
 """Maximum size of a packed entry that is stored inside a page. A larger entry stays a separate object, so
 that neither a read nor a write of its neighbours copies it."""
-LONGEST_KEY_BYTES: Final = 3 * MAX_KEY_BYTES
+LONGEST_KEY_BYTES: Final = MAX_KEY_BYTES
 """With keys up to this size, every offset in a page fits into an i16."""
 _WIDEST_CHARACTER_BYTES: Final = 4
 

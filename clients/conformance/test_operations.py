@@ -60,7 +60,7 @@ async def test_a_bad_call_does_not_fail_its_batch(client: Adapter, key: str) -> 
     calls = [
         (client("get", key=key), "Ada"),
         (client("get", key=""), "INVALID_ARGUMENT"),
-        (client("get", key=f"{{{key}}}" + "é" * 512), "INVALID_ARGUMENT"),
+        (client("get", key=f"{{{key}}}" + "é" * 1_536), "INVALID_ARGUMENT"),
         (client("set", key=key, value=1, tags=["a" * 129]), "INVALID_ARGUMENT"),
         (client("set", key=key, value=1, ttl_ms=10**12), "INVALID_ARGUMENT"),
         (client("set", key=key, value=1, ttl_ms=-5), "INVALID_ARGUMENT"),

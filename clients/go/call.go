@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	maxKeyBytes = 1_024
+	maxKeyBytes = 3_072
 	minAttempt  = 100 * time.Millisecond
 	maxAttempt  = 10 * time.Second // Nodes keep the completion record of a retry for as long.
 )

@@ -6,7 +6,7 @@
 // Concurrent calls are batched, sent to the nodes that own their keys, and retried on other nodes within their
 // deadline. Increments, rate limits and conditional writes are executed exactly once, or fail with
 // [ErrOutcomeUnknown]. A write that was cancelled or timed out may still happen, but never after a later write or
-// invalidation of its key by the same client. Keys are 1 to 1,024 bytes of UTF-8.
+// invalidation of its key by the same client. Keys are 1 to 3,072 bytes of UTF-8.
 //
 // A call whose context has a sampled OpenTelemetry span records a child span, which the nodes continue.
 package cacheservice

@@ -351,7 +351,7 @@ def test_commands(shared_cluster: ProcessCluster) -> None:
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
-        (["get", ""], 1, "key must be 1 to 1024 bytes"),
+        (["get", ""], 1, "key must be 1 to 3072 bytes"),
         (["set", "k", "v", "--ttl", "nan"], 2, "'--ttl': must be from 0s to"),
         (
             ["get", "k", "--target", "127.0.0.1:1"],

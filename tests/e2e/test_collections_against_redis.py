@@ -91,13 +91,13 @@ DIFFERENCES = [
         *(lambda: HASH.increment({b"b": 1})[1], [6]),
     ),
     Difference(
-        "a member or field that is empty, longer than 1,024 bytes or not UTF-8",
+        "a member or field that is empty, longer than 3,072 bytes or not UTF-8",
         "is allowed",
         "is refused",
         *("SADD k \xff; SCARD k", 1),
         *(
             lambda: [
-                is_refused(made(PackedSet().add([member])[0])) for member in (b"\xff", b"", b"x" * 1_025)
+                is_refused(made(PackedSet().add([member])[0])) for member in (b"\xff", b"", b"x" * 3_073)
             ],
             [True] * 3,
         ),

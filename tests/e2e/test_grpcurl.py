@@ -130,10 +130,10 @@ def test_a_miss_is_no_error(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
     }
 
 
-def test_a_key_may_have_1024_bytes(grpcurl: Grpcurl, key: str) -> None:
-    rest = 1024 - len(key)
+def test_a_key_may_have_3072_bytes(grpcurl: Grpcurl, key: str) -> None:
+    rest = 3072 - len(key)
     longest = key + "x" * (rest % 2) + "é" * (rest // 2)
-    assert len(longest.encode()) == 1024
+    assert len(longest.encode()) == 3072
     version = stored(grpcurl, longest)
     assert grpcurl.call("CacheService/Get", {"key": longest})["version"] == version
     assert grpcurl.call("CacheService/Delete", {"key": longest})["outcome"] == "DELETE_OUTCOME_DELETED"

@@ -51,9 +51,9 @@ def test_one_bad_element_spoils_no_batch(
     assert refused == {
         "error": {
             "code": INVALID_ARGUMENT,
-            "message": f"{field}[1]: key must be 1 to 1024 bytes of UTF-8, got 0 bytes",
+            "message": f"{field}[1]: key must be 1 to 3072 bytes of UTF-8, got 0 bytes",
             "details": [
-                error_info("INVALID_ARGUMENT", field="key", bound="1 to 1024 bytes of UTF-8", index="1")
+                error_info("INVALID_ARGUMENT", field="key", bound="1 to 3072 bytes of UTF-8", index="1")
             ],
         }
     }
@@ -79,7 +79,7 @@ def test_health_of_what_is_no_service(nodes: Nodes) -> None:
     assert (refusal.number, refusal.code) == (NOT_FOUND, "NotFound")
 
 
-KEY_BOUND = "1 to 1024 bytes of UTF-8"
+KEY_BOUND = "1 to 3072 bytes of UTF-8"
 SECONDS_BOUND = "a number from 0 to 315360000"
 VERSION_BOUND = "a version, from 1"
 VERSION_GOT = "0"
@@ -92,9 +92,9 @@ BAD_KEYS = [
     for rpc in ("Get", "Set", "Delete", "Touch", "Increment")
     for key, got, what in (
         ("", "0 bytes", "no key"),
-        ("k" * 1025, "1025 bytes", "1025 bytes"),
-        ("é" * 513, "1026 bytes", "513 characters of 2 bytes"),
-        ("k" * 2048, "2048 bytes", "2 KB"),
+        ("k" * 3073, "3073 bytes", "3073 bytes"),
+        ("é" * 1537, "3074 bytes", "1537 characters of 2 bytes"),
+        ("k" * 4096, "4096 bytes", "4 KB"),
     )
 ]
 BAD_SECONDS = [

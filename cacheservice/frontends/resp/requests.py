@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.limits import MAX_BATCH, MAX_TTL_SECONDS
-from cacheservice.resp.database import key_of
+from cacheservice.resp.database import key_of, sought_key
 from cacheservice.resp.transaction import build
 from cacheservice.server.gateway import Colocation, Row, Transaction
 
@@ -39,9 +39,9 @@ def request_of(
     """Returns the request for a command with the lower-case `name`. Raises the errors of `build`."""
     count = len(args)
     if name == b"get" and count == 2:
-        return Request(GET, [key_of(database, args[1])])
+        return Request(GET, [sought_key(database, args[1])])
     if name == b"mget" and 1 < count <= MAX_BATCH + 1:
-        request = Request(GET, [key_of(database, key) for key in args[1:]])
+        request = Request(GET, [sought_key(database, key) for key in args[1:]])
         request.is_array = True
         return request
     rows = _plain_writes(name, args, database)

@@ -20,7 +20,7 @@ from cacheservice.frontends.resp.connection import Connection, Port
 from cacheservice.frontends.resp.pubsub import INVALIDATIONS
 from cacheservice.frontends.resp.registry import command
 from cacheservice.limits import MAX_BATCH
-from cacheservice.resp.database import DATABASES, key_of, name_of
+from cacheservice.resp.database import DATABASES, name_of, sought_key
 from cacheservice.resp.protocol import OK, Error, Map, Push, Reply, Set
 from cacheservice.resp.table import SYNTAX, integer, lookup, names_in, shown
 from cacheservice.resp.transaction import EXPIRY_ONLY, build
@@ -121,7 +121,7 @@ class Tracking:
         """Returns the keys to track, and the tracked keys that the commands write."""
         reads: set[str] = set()
         writes: set[str] = set()
-        key = partial(key_of, self._connection.database)
+        key = partial(sought_key, self._connection.database)
         for args in commands if self._keys or self.tracks_reads() else ():
             with suppress(Error):  # The command has no keys, or will be refused.
                 found = lookup([_SCRIPTS.get(args[0].lower(), args[0]), *args[1:]])

@@ -3,7 +3,7 @@
 import { InvalidArgumentError } from "./errors.js";
 import { isPlain } from "./json.js";
 
-export const MAX_KEY_BYTES = 1024;
+export const MAX_KEY_BYTES = 3072;
 const MAX_TAG_BYTES = 128;
 const MAX_TAGS = 16;
 const TEN_YEARS_MS = 315_360_000_000;

@@ -59,7 +59,7 @@ interface Core {
 }
 
 /**
- * The operations on values of type `T`. Keys are 1 to 1,024 bytes of UTF-8. All methods may reject with a CacheError.
+ * The operations on values of type `T`. Keys are 1 to 3,072 bytes of UTF-8. All methods may reject with a CacheError.
  * Concurrent calls have no order, so await a write before a call that depends on it.
  *
  * `surplus` takes no arguments. It lets a method refuse those that JavaScript would ignore, as in `set(k, v, "EX", 60)`.

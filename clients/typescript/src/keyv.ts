@@ -5,6 +5,9 @@ import { Client, type Cache } from "./client.js";
 import { FIELDS, type ClientOptions } from "./options.js";
 import { text } from "./values.js";
 
+/** With another size, a program would not find or delete the long keys of an older one. */
+const MAX_UNHASHED_BYTES = 1024;
+
 export interface KeyvStoreOptions extends ClientOptions {
   /** The start of all keys, which selects the namespace of the nodes' settings; by default "keyv:". */
   prefix?: string;
@@ -76,12 +79,12 @@ export class KeyvStore extends EventEmitter {
 
   /**
    * Adds the namespace, because Keyv's own prefix is optional, and the one of "a" also matches "a:b".
-   * Keyv takes any string, such as a URL or a query, so one that the nodes would refuse is replaced by its hash.
+   * Keyv takes any string, such as a URL or a query, so a long or malformed one is replaced by its hash.
    */
   #key(key: string): string {
     const start = `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}:`;
     const whole = start + key;
-    if (whole.isWellFormed() && Buffer.byteLength(whole) <= check.MAX_KEY_BYTES && whole[start.length] !== "#")
+    if (whole.isWellFormed() && Buffer.byteLength(whole) <= MAX_UNHASHED_BYTES && whole[start.length] !== "#")
       return whole;
     return `${start}#${createHash("sha256").update(whole, "utf16le").digest("hex")}`;
   }

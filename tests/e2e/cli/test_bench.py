@@ -274,7 +274,7 @@ def test_a_node_that_dies_does_not_end_it(tmp_path: Path) -> None:
         (["--size", "x"], 2, "--size"),
         (["--size", "16777217"], 2, "--size"),
         (["--ttl", "nan"], 2, "--ttl"),
-        (["--prefix", "x" * 1_010], 2, "--prefix"),
+        (["--prefix", "x" * 3_060], 2, "--prefix"),
         (["--routing", "none"], 2, "--routing"),
         (["--timeout", "0"], 2, "--timeout"),
         (["--timeout", "nan"], 2, "--timeout"),

@@ -170,7 +170,7 @@ def test_gradual_flushes_show_in_stats(tmp_path: Path) -> None:
         (["flush", "--cluster-id", "cacheservice", "--over", "2h"], 2, "'--over': must be from 1s to 1h"),
         (["scan", "--limit", "0"], 2, "--limit"),
         (["scan", "a", "--prefix", "b"], 2, "--prefix"),
-        (["scan", "x" * 2_000], 1, "prefix must be"),
+        (["scan", "x" * 4_000], 1, "prefix must be"),
         (["drain", "--deadline", "-1"], 2, "'--deadline': must be from 0s"),
         (["drain", "--target", "127.0.0.1:1,127.0.0.1:2"], 2, "drain is for one node"),
         (["drain", "--target", "127.0.0.1:1"], 1, "UNAVAILABLE"),

@@ -86,7 +86,7 @@ def write_each_kind(client: Any, prefix: str) -> None:
     values = [*NUMBERS, *(chosen.randbytes(size) for size in SIZES), b"ab" * 500, "007", "-0"]
     names = [*NUMBERS, "ключ", "\0a", "x" * 60]
     client.hset(f"{prefix}:hash", mapping={f"f{number}": value for number, value in enumerate(values)})
-    client.hset(f"{prefix}:names", mapping=dict.fromkeys([*names, "x" * 1_024], ""))
+    client.hset(f"{prefix}:names", mapping=dict.fromkeys([*names, "x" * 3_072], ""))
     client.rpush(f"{prefix}:list", *values, *values)
     client.sadd(f"{prefix}:set", *names)
     for bits in (15, 31, 63):
@@ -163,8 +163,8 @@ def test_what_does_not_fit_is_left_out_as_a_whole(
 ) -> None:
     client = server.client
     client.sadd("binary", "a", b"\xff" * 257)
-    client.zadd("long member", {"a": 1, "x" * 1_025: 2})
-    client.hset("long", mapping={"a": 1, "x" * 1_025: 2})
+    client.zadd("long member", {"a": 1, "x" * 3_073: 2})
+    client.hset("long", mapping={"a": 1, "x" * 3_073: 2})
     client.rpush("above the setting", *[random.Random(7).randbytes(2**16)] * 17)
     client.hset(
         "one huge field", mapping={**dict.fromkeys(map(str, range(100)), b"v"), "huge": bytes(20_000_000)}

@@ -223,7 +223,7 @@ def test_what_the_cluster_does_not_take_is_counted_and_the_rest_comes(
     node: NodeProcess, cache: SyncClient
 ) -> None:
     values = {
-        **values_of("a", "x" * 1_024, "x" * 1_025, "", "b"),
+        **values_of("a", "x" * 3_072, "x" * 3_073, "", "b"),
         b"\xff": SourceValue(b"v", 0),
         b"large": SourceValue(bytes(MAX_VALUE_BYTES), 0),
         b"larger": SourceValue(bytes(MAX_VALUE_BYTES + 1), 0),
@@ -233,7 +233,7 @@ def test_what_the_cluster_does_not_take_is_counted_and_the_rest_comes(
     tally = imported(node, Pairs(values))
     assert tally.imported == 6
     assert tally.left_out == {
-        "key must be 1 to 1024 bytes of UTF-8": KeyCount(1, "x" * 1_025),
+        "key must be 1 to 3072 bytes of UTF-8": KeyCount(1, "x" * 3_073),
         f"value must be at most {MAX_VALUE_BYTES} bytes (max_value_bytes of the nodes)": KeyCount(
             1, "larger"
         ),
@@ -241,7 +241,7 @@ def test_what_the_cluster_does_not_take_is_counted_and_the_rest_comes(
     }
     assert tally.total == len(values)
     escaped = {to_text(b""), to_text(b"\xff")}
-    assert {entry.key for entry in cache.scan()} == {"a", "x" * 1_024, "b", "large", *escaped}
+    assert {entry.key for entry in cache.scan()} == {"a", "x" * 3_072, "b", "large", *escaped}
 
 
 def test_keys_that_get_the_same_name(node: NodeProcess, cache: SyncClient) -> None:

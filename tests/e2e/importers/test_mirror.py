@@ -264,7 +264,7 @@ async def test_a_value_that_the_cluster_does_not_take_replaces_the_old_one(
         server.client.set("large", bytes(MAX_VALUE_BYTES + 1))
         server.client.xadd("other", {"a": "b"})
         server.client.rename("other", "stream")
-        server.client.sadd("set", "x" * 1_025)
+        server.client.sadd("set", "x" * 3_073)
         server.client.rpush("list", bytes(20_000_000))
         await followed.catch_up()
         assert list(cache.scan()) == []

@@ -192,7 +192,7 @@ async def test_djangos_own_tests_of_its_redis_cache(
         *("cache.tests.RedisCacheTests", "sessions_tests.tests.CacheSessionTests"),
     )
     assert status == 0, output
-    provoked = {"ERR key must be at most 1024 bytes", "ERR value is not an integer or out of range"}
+    provoked = {"ERR value is not an integer or out of range"}
     assert {error.partition(",")[0] for error in balancer.errors} == provoked
     assert f"Ran {132 if SOAK else 130} tests" in output, output
     assert "OK (skipped=3)" in output  # Those of culling, as with Redis.

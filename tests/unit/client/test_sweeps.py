@@ -80,7 +80,7 @@ Call = Callable[[Client], Any]
         (lambda cache: cache.invalidate_prefix("\udcff"), "prefix"),
         (lambda cache: cache.invalidate_prefix(""), "prefix"),
         (lambda cache: anext(aiter(cache.scan("\udcff"))), "prefix"),
-        (lambda cache: anext(aiter(cache.scan("x" * 2_000))), "prefix"),
+        (lambda cache: anext(aiter(cache.scan("x" * 4_000))), "prefix"),
     ],
 )
 async def test_arguments_out_of_bounds(cache: Client, call: Call, field: str) -> None:

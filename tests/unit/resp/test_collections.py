@@ -116,8 +116,8 @@ def test_spop_removes_the_members_that_it_returns(run: Node) -> None:
 
 @pytest.mark.parametrize("write", ["SADD k a %s", "HSET k a 1 %s 1", "ZADD k 1 a 1 %s"])
 def test_a_long_member_fails_the_whole_command(run: Node, write: str) -> None:
-    assert "at most 1024 bytes" in run(write % ("x" * 1_025))
-    assert run(write % ("x" * 1_024)) == 2
+    assert "at most 3072 bytes" in run(write % ("x" * 3_073))
+    assert run(write % ("x" * 3_072)) == 2
 
 
 def test_repeated_arguments_cannot_multiply_replies_or_work(run: Node) -> None:

@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.client.loading.decorator import CallKeys
+from cacheservice.client.spelling import MAX_SPELLED_BYTES
 from cacheservice.client.values.keys import checked_key
-from cacheservice.limits import MAX_KEY_BYTES
 
 UserId = NewType("UserId", int)
 
@@ -96,7 +96,9 @@ def test_ordinary_keys_are_as_one_would_write_them() -> None:
     assert key_of("{{{a}}}:x", 1) == "{1}:x"
 
 
-@pytest.mark.parametrize("length", [MAX_KEY_BYTES - 20, MAX_KEY_BYTES - 5, MAX_KEY_BYTES, 100_000])
+@pytest.mark.parametrize(
+    "length", [MAX_SPELLED_BYTES - 20, MAX_SPELLED_BYTES - 5, MAX_SPELLED_BYTES, 100_000]
+)
 @pytest.mark.parametrize("letter", ["x", "ä", "€", "😀"])
 def test_long_keys_keep_their_beginning(length: int, letter: str) -> None:
     long = letter * length
@@ -124,7 +126,7 @@ def test_a_function_can_make_the_key() -> None:
     assert keys.key(("x",), {}) == "x/None"  # The default of the cached function counts.
     assert keys.key(("x", 3), {}) == "x/3"
     assert keys.tags(("x",), {"b": 4}) == ("t:x",)
-    assert len(keys.key(("x" * 5_000,), {})) == MAX_KEY_BYTES
+    assert len(keys.key(("x" * 5_000,), {})) == MAX_SPELLED_BYTES
     wrong: Any = 7
     with pytest.raises(TypeError, match="the key function of two must return str, not int"):
         CallKeys(two, lambda _: wrong, ()).key(("x",), {})

@@ -36,10 +36,10 @@ async def test_errors_do_not_end_it(cache: Client) -> None:
             raise OSError("the database is down")
         return b"1"
 
-    done = await cache.warm(["a", "x" * 2_000, "b"], load)
+    done = await cache.warm(["a", "x" * 4_000, "b"], load)
     assert (done.loaded, done.failed) == (1, 2)
     assert str(done.errors["a"]) == "the database is down"
-    assert isinstance(done.errors["x" * 2_000], InvalidArgument)
+    assert isinstance(done.errors["x" * 4_000], InvalidArgument)
     assert await cache.get("b") == b"1"
 
 

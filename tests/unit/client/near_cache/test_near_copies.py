@@ -205,13 +205,13 @@ def test_bytes_are_bounded_and_the_least_recently_used_go() -> None:
 
 
 def test_options_are_checked() -> None:
-    NearCache(1, tuple("p" * 1_024 for _ in range(100)))
+    NearCache(1, tuple("p" * 3_072 for _ in range(100)))
     with pytest.raises(ValueError, match="max_bytes must be at least 1, not 0"):
         NearCache(0)
     with pytest.raises(ValueError, match="prefixes must be at most 100, not 101"):
         NearCache(prefixes=("p",) * 101)
-    for prefix in ("", "x" * 1_025):
-        with pytest.raises(ValueError, match="1 to 1024 bytes"):
+    for prefix in ("", "x" * 3_073):
+        with pytest.raises(ValueError, match="1 to 3072 bytes"):
             NearCache(prefixes=(prefix,))
     one: Any = "user:"
     with pytest.raises(TypeError, match="not a single str"):

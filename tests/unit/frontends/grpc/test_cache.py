@@ -144,7 +144,7 @@ async def test_batches_answer_in_order_each_with_its_own_result(cache: Any) -> N
         ("Get", pb.GetRequest(key="k" * (MAX_KEY_BYTES + 1)), "key"),
         ("Get", pb.GetRequest(key="ж" * (MAX_KEY_BYTES // 2 + 1)), "key"),
         ("Get", pb.GetRequest(key="k", read_preference=UNKNOWN), "read_preference"),
-        ("Set", pb.SetRequest(key="k" * 2048), "key"),
+        ("Set", pb.SetRequest(key="k" * 4096), "key"),
         ("Set", pb.SetRequest(key="k", value=bytes(8 * 1024 * 1024 + 1)), "value"),
         ("Set", pb.SetRequest(key="k", ttl_seconds=float("nan")), "ttl_seconds"),
         ("Set", pb.SetRequest(key="k", ttl_seconds=-0.001), "ttl_seconds"),

@@ -273,7 +273,7 @@ REFUSED: dict[str, tuple[str, Any]] = {
     "unlimited": ("SortedSetRange", pb.SortedSetRangeRequest(key="k", unlimited=True, values_under="")),
     "members ": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=nan))),
     "members  ": ("SetAdd", pb.SetAddRequest(key="k", members=[""])),
-    "members   ": ("SetContains", pb.SetContainsRequest(key="k", members=["x" * 1_025])),
+    "members   ": ("SetContains", pb.SetContainsRequest(key="k", members=["x" * 3_073])),
     "rule": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=1), rule=UNKNOWN)),
     "keep_lowest": (
         "SortedSetAdd",

@@ -139,7 +139,7 @@ async def test_keys_out_of_bounds_have_their_error_and_the_others_go_on(start_no
     stored, found, removed = await exchange(
         channel,
         writes(1, entries, ttl_ms=[0, 0, 0, 10**15, 60_000]),
-        reads(2, "", "a", "k" * 1_025, "b"),
+        reads(2, "", "a", "k" * 3_073, "b"),
         removals(3, "a", ""),
     )
     errors = {error.index: from_status(error.status) for error in stored.errors}

@@ -155,12 +155,12 @@ async def test_a_slow_reader_loses_the_oldest_and_is_told_how_many(stack: AsyncE
 
 async def test_bounds(nodes: Callers) -> None:
     most = 1024 * 1024
-    subscription = await nodes[0].subscribe("t" * 1_024)
-    assert await nodes[1].publish("t" * 1_024, b"v" * most) == 1
+    subscription = await nodes[0].subscribe("t" * 3_072)
+    assert await nodes[1].publish("t" * 3_072, b"v" * most) == 1
     assert await subscription.values(1) == [b"v" * most]
     for topic, value, field in (
         ("", b"", "topic"),
-        ("t" * 1_025, b"", "topic"),
+        ("t" * 3_073, b"", "topic"),
         ("t", b"v" * (most + 1), "value"),
     ):
         with pytest.raises(grpc.aio.AioRpcError) as caught:

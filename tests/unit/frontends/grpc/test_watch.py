@@ -265,7 +265,7 @@ async def test_a_stream_ends_when_its_node_does(nodes: Nodes) -> None:
 
 @pytest.mark.parametrize(
     ("prefixes", "field"),
-    [(["p"] * 101, "prefixes"), (["ok", ""], "prefixes[1]"), (["x" * 1_025], "prefixes[0]")],
+    [(["p"] * 101, "prefixes"), (["ok", ""], "prefixes[1]"), (["x" * 3_073], "prefixes[0]")],
 )
 async def test_prefixes_are_bounded(nodes: Nodes, prefixes: list[str], field: str) -> None:
     await nodes.start("n1")

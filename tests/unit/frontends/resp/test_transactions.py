@@ -85,7 +85,7 @@ async def test_watch(cluster: RedisCluster, redis: RedisClient) -> None:
             assert (await multi(redis, command) is None) == aborts
     await redis.pipeline("WATCH a", "SET a 3", "UNWATCH")
     assert await multi(redis, "INCR {a}b") == [2]
-    assert "1024 bytes" in await redis("WATCH " + "k" * 2_000)
+    assert "3072 bytes" in await redis("WATCH " + "k" * 4_000)
     assert (await multi(redis, "INCR a")).startswith("EXECABORT")
 
 

@@ -130,7 +130,7 @@ DAMAGED = {
     "fields that fall": value_of(HASH, strings([b"b", b"a"]), strings([b"", b""])),
     "times without need": value_of(HASH, b"\xff" * 16, strings([b"a", b"b"]), strings([b"", b""]), flags=1),
     "an empty member": value_of(SET, strings([b"", b"a"])),
-    "a long member": value_of(SET, strings([b"a", b"b" * 1_025])),
+    "a long member": value_of(SET, strings([b"a", b"b" * 3_073])),
     "a member that is not UTF-8": value_of(SET, strings([b"a", b"\xc3"])),
 }
 

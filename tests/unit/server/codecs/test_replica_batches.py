@@ -22,7 +22,7 @@ BOUNDS = Bounds(64, 2)
 VERSIONS = st.integers(1, MAX_VERSION)
 WINDOWS = st.sampled_from([0, 0, 0, 500, 5_000])
 KEYS = st.text(st.characters(codec="utf-8"), min_size=1, max_size=300).filter(
-    lambda key: len(key.encode()) <= 1_024
+    lambda key: len(key.encode()) <= 3_072
 )
 
 
@@ -138,7 +138,7 @@ def test_plain_entries_are_columns_without_what_all_lack() -> None:
 @pytest.mark.parametrize(
     "column",
     [{"versions": [0, 5]}, {"versions": [MAX_VERSION + 1, 5]}, {"values": [b"v" * 65, b"v"]}]
-    + [{"keys": [key, "k5"]} for key in ("", "k" * 1_025, "\u20ac" * 400)]
+    + [{"keys": [key, "k5"]} for key in ("", "k" * 3_073, "\u20ac" * 1_200)]
     + [{field: [MAX_AGE_MS + 1, 0]} for field in ("ttl_ms", "age_ms")],
 )
 def test_a_copy_out_of_bounds_is_left_out_and_the_others_are_taken(

@@ -39,7 +39,7 @@ def test_the_key_of_a_cached_function_is_among_the_names(text: str, a: str, b: s
     [template] = parse_mapping(f"tables.t.keys = ['{text}']")[0].templates
     names = template.render({"a": a, "b": b}, "None")
     assert CallKeys(function, text, (), ()).key((a, b), {}) in names
-    assert all(len(name.encode()) <= 1_024 for name in names)
+    assert all(len(name.encode()) <= 3_072 for name in names)
 
 
 def test_only_odd_rows_have_other_spellings() -> None:
