@@ -9,7 +9,17 @@ from cacheservice.limits import MAX_TAG_BYTES, MAX_TAGS
 from cacheservice.node.collections.checks import check
 from cacheservice.resp.database import Database
 from cacheservice.resp.protocol import OK, Error, Reply, Status
-from cacheservice.resp.table import ALL, FIRST, MAX_INTEGER, SYNTAX, command, integer, shown, wrong_arity
+from cacheservice.resp.table import (
+    ALL,
+    FIRST,
+    MAX_INTEGER,
+    SYNTAX,
+    command,
+    integer,
+    shown,
+    unsupported,
+    wrong_arity,
+)
 from cacheservice.store import Entry, contents_bytes
 from cacheservice.store.entry import ENTRY_OVERHEAD
 
@@ -109,8 +119,9 @@ def has_tags(payload: bytes) -> bool:
 
 @command("restore", -4, writes=FIRST, differences=f"{_OWN_FORMAT} The only option is `REPLACE`.")
 def restore(db: Database, args: list[bytes]) -> Reply:
-    if any(arg.lower() != b"replace" for arg in args[4:]):
-        raise Error(SYNTAX)
+    for arg in args[4:]:
+        if arg.lower() != b"replace":
+            raise unsupported(arg) if arg.lower() in (b"absttl", b"idletime", b"freq") else Error(SYNTAX)
     if db.kind(args[1]) and not args[4:]:
         raise Error(BUSY_KEY)
     ttl_ms, header = integer(args[2]), _DUMP_HEADER.match(args[3])

@@ -7,6 +7,7 @@ from typing import Final
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.resp.database import key_of, sought_key
 from cacheservice.resp.protocol import OK, Encoded, Error, Reply
+from cacheservice.resp.strings import pair_count
 from cacheservice.resp.table import lookup, names_in
 from cacheservice.resp.transaction import DELETIONS, check_command_count
 
@@ -15,6 +16,8 @@ PART_BYTES: Final = 600
 """Approximate memory of one key's command and reply, without their contents."""
 
 _ARGUMENTS_PER_KEY: Final = {b"mget": 1, b"mset": 2, b"del": 1, b"unlink": 1, b"exists": 1, b"touch": 1}
+_MAX_OPTIONS: Final = 8
+"""Maximum number of arguments after the pairs of MSETEX, which each part repeats."""
 _BLIND_WRITES: Final = frozenset(
     [
         *(b"set", b"setex", b"psetex", b"mset", b"del", b"unlink"),
@@ -37,6 +40,9 @@ def _is_blind(args: list[bytes]) -> bool:
     name = args[0].lower()
     if name == b"set":
         return not any(arg.lower() in (b"nx", b"xx", b"get", b"ifeq") for arg in args[3:])
+    if name == b"msetex":
+        options = args[2 + 2 * pair_count(args) :]
+        return len(options) <= _MAX_OPTIONS and not any(arg.lower() in (b"nx", b"xx") for arg in options)
     return name in _BLIND_WRITES
 
 
@@ -85,11 +91,15 @@ class Split:
 
 
 def _part_count(args: list[bytes]) -> int:
+    if args[0].lower() == b"msetex":
+        return pair_count(args) or 1
     width = _ARGUMENTS_PER_KEY.get(args[0].lower())
     return 1 if width is None or (len(args) - 1) % width else (len(args) - 1) // width
 
 
 def _part(args: list[bytes], index: int) -> list[bytes]:
+    if args[0].lower() == b"msetex" and (count := pair_count(args)):
+        return [args[0], b"1", args[2 + 2 * index], args[3 + 2 * index], *args[2 + 2 * count :]]
     width = _ARGUMENTS_PER_KEY.get(args[0].lower())
     if width is None:
         return args
@@ -104,4 +114,6 @@ def _joined(name: bytes, replies: list[bytes]) -> Reply:
             return Encoded(reply)
     if name == b"mget":
         return [Encoded(reply.removeprefix(b"*1\r\n")) for reply in replies]
+    if name == b"msetex":
+        return 1
     return OK if name == b"mset" else sum([int(reply[1:]) for reply in replies])

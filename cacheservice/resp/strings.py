@@ -10,7 +10,16 @@ from cacheservice.node.counters import format_integer
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import NOT_ATOMIC, ONE_TAG, persist, time_to_live
 from cacheservice.resp.protocol import OK, Error, Reply
-from cacheservice.resp.table import ALL, FIRST, MAX_INTEGER, SYNTAX, command, integer, wrong_arity
+from cacheservice.resp.table import (
+    ALL,
+    FIRST,
+    MAX_INTEGER,
+    SYNTAX,
+    command,
+    integer,
+    unsupported,
+    wrong_arity,
+)
 
 DECIMAL: Final = "Adds in decimal: 1000.1 does not become 1000.09999999999999998. No hexadecimal numbers."
 TIMES: Final = [b"ex", b"px", b"exat", b"pxat"]
@@ -21,9 +30,22 @@ _SET_OPTIONS: Final = {
     b"get": "get",
 }
 """The group of each option. Options of one group exclude each other."""
+_MSETEX_OPTIONS: Final = {
+    **dict.fromkeys([*TIMES, b"keepttl"], "expiry"),
+    **dict.fromkeys([b"nx", b"xx"], "condition"),
+}
+_INCREX_OPTIONS: Final = {
+    **GETEX_OPTIONS,
+    **dict.fromkeys([b"byint", b"byfloat"], "increment"),
+    **dict.fromkeys([b"nx", b"xx"], "condition"),
+    **{option: option.decode() for option in (b"lbound", b"ubound", b"saturate", b"enx")},
+}
+_WITH_ARGUMENT: Final = frozenset([*TIMES, b"ifeq", b"byint", b"byfloat", b"lbound", b"ubound"])
+_BAD_KEY_COUNT: Final = "ERR invalid numkeys value or out of range"
 _UNSET: Final = (b"", b"")
 _FLOAT: Final = re.compile(rb"[-+]?((\d++\.?\d*+|\.\d++)(e[-+]?\d{1,4})?|inf|infinity)", re.IGNORECASE)
 _MAX_FLOAT_BYTES: Final = 5 * 1024
+_ZERO: Final = Decimal(0)
 _LONG_DOUBLE: Final = Context(prec=34, Emax=4931, traps=[])
 
 
@@ -56,17 +78,23 @@ def set_(db: Database, args: list[bytes]) -> Reply:
     if condition == b"nx":
         db.keyspace.check_nx(db.key(name))
     old = db.get(name) if "get" in options or condition == b"ifeq" else None
-    if not condition:
-        db.keyspace.mark_replaced(db.key(name))
-    elif condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected):
+    if condition and (
+        condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected)
+    ):
         return old if "get" in options else None
+    _store(db, name, args[2], expiry, ttl_ms, bool(condition))
+    return old if "get" in options else OK
+
+
+def _store(db: Database, name: bytes, value: bytes, expiry: bytes, ttl_ms: int, is_conditional: bool) -> None:
+    if not is_conditional:
+        db.keyspace.mark_replaced(db.key(name))
     if expiry == b"keepttl":
-        db.update(name, args[2])
+        db.update(name, value)
     elif expiry and ttl_ms <= 0:
         db.delete(name)
     else:
-        db.set(name, args[2], ttl_ms, exact=bool(condition))
-    return old if "get" in options else OK
+        db.set(name, value, ttl_ms, exact=is_conditional)
 
 
 def parse_options(args: list[bytes], groups: dict[bytes, str]) -> dict[str, tuple[bytes, bytes]]:
@@ -76,7 +104,9 @@ def parse_options(args: list[bytes], groups: dict[bytes, str]) -> dict[str, tupl
     for arg in rest:
         option = arg.lower()
         group = groups.get(option)
-        value = next(rest, None) if option in TIMES or option == b"ifeq" else b""
+        if option in (b"ifne", b"ifdeq", b"ifdne") and b"ifeq" in groups:
+            raise unsupported(option)
+        value = next(rest, None) if option in _WITH_ARGUMENT else b""
         if group is None or value is None or (group in options and options[group][0] != option):
             raise Error(SYNTAX)
         options[group] = option, value
@@ -108,6 +138,37 @@ def msetnx(db: Database, args: list[bytes]) -> Reply:
     if len(args) % 2 and any(db.kind(name) for name in args[1::2]):
         return 0
     mset(db, args)
+    return 1
+
+
+def pair_count(args: list[bytes]) -> int:
+    """Returns the number of keys of MSETEX; 0 if it is wrong."""
+    count = int(args[1]) if args[1].isdigit() and len(args[1]) < 10 and not args[1].startswith(b"0") else 0
+    return count if 2 + 2 * count <= len(args) else 0
+
+
+def _written_by_msetex(args: list[bytes]) -> list[bytes]:
+    return args[2 : 2 + 2 * pair_count(args) : 2]
+
+
+@command("msetex", -4, writes=_written_by_msetex, differences=f"{NOT_ATOMIC} `NX` and `XX` need one.")
+def msetex(db: Database, args: list[bytes]) -> Reply:
+    if not 0 < integer(args[1], _BAD_KEY_COUNT) < 2**31:
+        raise Error(_BAD_KEY_COUNT)
+    names = _written_by_msetex(args)
+    if not names:
+        raise Error(SYNTAX)
+    options = parse_options(args[2 + 2 * len(names) :], _MSETEX_OPTIONS)
+    condition, _ = options.get("condition", _UNSET)
+    expiry, time = options.get("expiry", _UNSET)
+    ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in TIMES else 0
+    if condition == b"nx":
+        for name in names:
+            db.keyspace.check_nx(db.key(name))
+    if condition and any(condition == (b"nx" if db.kind(name) else b"xx") for name in names):
+        return 0
+    for at, name in enumerate(names):
+        _store(db, name, args[3 + 2 * at], expiry, ttl_ms, bool(condition))
     return 1
 
 
@@ -213,6 +274,55 @@ def incrbyfloat(db: Database, args: list[bytes]) -> Reply:
     db.check_counter(args[1])
     db.update(args[1], total)
     return total
+
+
+@command("increx", -2, reads=FIRST, writes=FIRST, differences=f"As in Redis 8.8: no `NX` or `XX`. {DECIMAL}")
+def increx(db: Database, args: list[bytes]) -> Reply:
+    name, options = args[1], parse_options(args[2:], _INCREX_OPTIONS)
+    if "condition" in options:
+        raise unsupported(options["condition"][0])
+    kind, amount = options.get("increment", (b"byint", b"1"))
+    is_float = kind == b"byfloat"
+    delta = _operand(amount, is_float)
+    widest = (
+        (b"-inf", b"inf") if is_float else (format_integer(-MAX_INTEGER - 1), format_integer(MAX_INTEGER))
+    )
+    lowest = _operand(options.get("lbound", (b"", widest[0]))[1], is_float)
+    highest = _operand(options.get("ubound", (b"", widest[1]))[1], is_float)
+    if lowest > highest:
+        raise Error("ERR LBOUND can't be greater than UBOUND")
+    expiry, time = options.get("expiry", _UNSET)
+    if "enx" in options and expiry not in TIMES:
+        raise Error("ERR ENX flag requires an expiration")
+    ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in TIMES else 0
+    value = db.get(name)
+    old = _operand(b"0" if value is None else value, is_float)
+    db.check_counter(name)
+    exact = Decimal(decimal_sum(old, delta).decode())
+    new = min(max(exact, lowest), highest)
+    if new != exact and "saturate" not in options:
+        return [_number_reply(db, decimal_sum(old, _ZERO), is_float), _number_reply(db, b"0", is_float)]
+    total, added = decimal_sum(new, _ZERO), decimal_sum(new, old.copy_negate())
+    keeps_expiry = "enx" in options and db.ttl_ms(name) > 0
+    db.update(name, total)
+    if expiry == b"persist":
+        persist(db, args)
+    elif expiry and not keeps_expiry:
+        if ttl_ms > 0:
+            db.expire(name, ttl_ms)
+        else:
+            db.delete(name)
+    return [_number_reply(db, total, is_float), _number_reply(db, added, is_float)]
+
+
+def _operand(arg: bytes, is_float: bool) -> Decimal:
+    return decimal(arg) if is_float else Decimal(integer(arg))
+
+
+def _number_reply(db: Database, number: bytes, is_float: bool) -> Reply:
+    if not is_float:
+        return integer(number, "ERR increment or decrement would overflow")
+    return float(number) if db.version == 3 else number
 
 
 def decimal(arg: bytes, error: str = "ERR value is not a valid float") -> Decimal:

@@ -95,6 +95,11 @@ def wrong_arity(name: str) -> Error:
     return Error(f"ERR wrong number of arguments for '{name}' command")
 
 
+def unsupported(option: bytes) -> Error:
+    """Returns the error for an option that Redis has. A syntax error would not be counted as a refusal."""
+    return Error(f"ERR the option {option.upper().decode()} is not supported")
+
+
 def shown(arg: bytes) -> str:
     """Returns an argument for an error reply, shortened."""
     return arg[:_SHOWN_BYTES].decode("utf-8", "surrogateescape")

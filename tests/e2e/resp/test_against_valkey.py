@@ -21,8 +21,8 @@ from tests.effort import SOAK
 SEQUENCES = 100 if SOAK else 4
 UNORDERED = b"hkeys hvals smembers sinter sunion sdiff keys".split()
 RANDOM = b"spop srandmember hrandfield zrandmember".split()
-WITHOUT_TEMPLATE = {"eval", "eval_ro", "dump", "restore", "memory", "time", "publish"}
-"""Scripts wrap the other commands. The replies of the rest differ by design."""
+WITHOUT_TEMPLATE = {"eval", "eval_ro", "dump", "restore", "memory", "time", "publish", "increx"}
+"""Scripts wrap the other commands, and Valkey 9.1 lacks INCREX. The replies of the rest differ by design."""
 
 
 class Frame(NamedTuple):
