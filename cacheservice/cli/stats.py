@@ -250,13 +250,13 @@ async def _stats_and_big_keys(
 
 
 def _as_dict(message: Message) -> dict[str, Any]:
-    """Converts a message to JSON values, without ring_epoch."""
+    """Converts a message to JSON values, without ring_epoch and what a plain Stats leaves empty."""
     return {
         field.name: [_as_dict(each) for each in getattr(message, field.name)]
         if field.message_type
         else getattr(message, field.name)
         for field in message.DESCRIPTOR.fields
-        if field.name != "ring_epoch"
+        if field.name not in ("ring_epoch", "databases")
     }
 
 

@@ -70,6 +70,7 @@ from cacheservice.server.readiness import Health, Readiness
 from cacheservice.server.regions.links import RegionLinks, flush
 from cacheservice.server.scan import ClusterScan
 from cacheservice.server.status import NodeStatus
+from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.region_stats import region_stats
 from cacheservice.server.telemetry.telemetry import VERSION, NodeTelemetry
 from cacheservice.server.watch import Watches
@@ -227,6 +228,7 @@ class NodeServer:
             settings.cluster_id, settings.node_id, self._channels, self._node.agreement
         )
         self._status = NodeStatus(settings, self._node, self._gossip, clock, self._starting)
+        self._databases = DatabaseSizes(self._node, self._gossip, self._channels)
         self._server.hold(START_SECONDS)
         await self._server.start(self._methods())
         await self._health_server.start(
@@ -245,7 +247,7 @@ class NodeServer:
             self._status,
         )
         await self._http_server.start()
-        self._redis.serve(self._gateway)
+        self._redis.serve(self._gateway, self._databases)
         shard = self._node.shard
         shard.recent_traffic.flush_soon = partial(asyncio.get_running_loop().call_soon, shard.traffic)
         loops: dict[str, Callable[[], Awaitable[None]]] = {
@@ -388,6 +390,7 @@ class NodeServer:
                 task.cancel()
             await self._snapshots.close()
             self._training.close()
+            await self._databases.close()
             await self._telemetry.close()
             await self._http_server.close()
             await self._gossip.stop()
@@ -449,6 +452,7 @@ class NodeServer:
             ask,
             partial(region_stats, node),
             self._status.response,
+            self._databases.of_node,
         )
         self._peer = PeerServicer(
             node,

@@ -165,7 +165,7 @@ class Gateway:
     def usage(self, caller: Caller) -> dict[str, int]:
         """Returns the counters of this node's store; zeros unless the caller may read all keys."""
         parts = list(self._node.shard.store.parts.values()) if self.may_read(caller, "") else []
-        usage = {"entries": sum(map(len, parts)), "bytes": sum([part.bytes for part in parts])}
+        usage = {"bytes": sum([part.bytes for part in parts])}
         for name in ("hits", "misses", "evictions", "expirations"):
             usage[name] = sum([getattr(part.stats, name) for part in parts])
         return usage

@@ -35,6 +35,7 @@ from cacheservice.resp.table import COMMANDS, lookup
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway
+from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.util.certificates import names_in
 
@@ -66,11 +67,19 @@ def _script_bytes(source: bytes) -> int:
 class Port:
     """The state that all connections of a node share."""
 
-    def __init__(self, gateway: Gateway, settings: Settings, stats: RedisStats, clients: Clients) -> None:
+    def __init__(
+        self,
+        gateway: Gateway,
+        settings: Settings,
+        stats: RedisStats,
+        clients: Clients,
+        databases: DatabaseSizes,
+    ) -> None:
         self.gateway = gateway
         self.settings = settings
         self.stats = stats
         self.clients = clients
+        self.databases = databases
         self.batcher = Batcher(gateway, stats)
         self.turns = TurnQueue()
         self.max_value_bytes = int(settings.max_value_bytes)
@@ -106,6 +115,7 @@ class Connection(Client):
         self.database = 0
         self.labels: dict[str, str] = {}
         """The client's "name", "lib-name" and "lib-ver"."""
+        self.last_command = b"NULL"
         self.intercept: Handler | None = None
         """Gets every command instead of `execute`, as within MULTI."""
         self.multi = MultiState(self.budget, port.gateway.max_message_bytes)
@@ -356,7 +366,7 @@ class Connection(Client):
         self._advance()
 
     def _consume_next(self, name: bytes) -> None:
-        self._next, self.idle_seconds = None, 0
+        self._next, self.idle_seconds, self.last_command = None, 0, name
         self.port.stats.count_command(name)
 
     def _on_window_done(self) -> None:

@@ -6,11 +6,13 @@ import os
 import time
 from collections.abc import Mapping
 from itertools import chain
+from math import ceil
 
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, LOCAL_NAMES, command
 from cacheservice.frontends.resp.session import REDIS_VERSION
-from cacheservice.resp.database import DATABASES
+from cacheservice.keys import namespace_of
+from cacheservice.resp.database import DATABASES, prefix_of
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.protocol import Error, Map, Reply, Set, Status, Verbatim
 from cacheservice.resp.table import COMMANDS, NONE, shown
@@ -32,23 +34,46 @@ def role(_connection: Connection, _: list[bytes]) -> Reply:
 
 
 @command(
-    "info", -1, "Has fewer fields, which describe this node. `db0` counts all its entries, replicas included."
+    "info",
+    -1,
+    "Has fewer fields, which describe this node. `keyspace` describes the cluster, and with many entries is "
+    "minutes old. Unless that section is named, it leaves out nodes that have not yet counted their keys.",
 )
-def info(connection: Connection, args: list[bytes]) -> Reply:
+async def info(connection: Connection, args: list[bytes]) -> Reply:
     wanted = {name.lower() for name in args[1:]}
     wants_all = not wanted or wanted & {b"all", b"default", b"everything"}
+    sections = dict(_sections(connection))
+    if wants_all or b"keyspace" in wanted:
+        # Some clients send a plain INFO on each new connection.
+        sections["Keyspace"] = await _keyspace(connection, is_hasty=b"keyspace" not in wanted)
     return Verbatim(
         "\r\n".join(
             f"# {section}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
-            for section, fields in _sections(connection).items()
+            for section, fields in sections.items()
             if wants_all or section.lower().encode() in wanted
         )
     )
 
 
+async def _keyspace(connection: Connection, *, is_hasty: bool) -> Mapping[str, object]:
+    gateway = connection.gateway
+    readable = [
+        number for number in range(DATABASES) if gateway.may_read(connection.caller, prefix_of(number))
+    ]
+    if not (readable and gateway.is_open()):
+        return {}
+    return {
+        f"db{each.number}": f"keys={each.keys},expires={each.expiring_keys},"
+        f"avg_ttl={each.ttl_seconds * 1_000 / (each.expiring_keys or 1):.0f}"
+        for each in await connection.port.databases.of_cluster(is_hasty=is_hasty)
+        if each.number in readable
+    }
+
+
 def _sections(connection: Connection) -> Mapping[str, Mapping[str, object]]:
     port, cpu = connection.port, os.times()
     usage = connection.gateway.usage(connection.caller)
+    configuration = _configuration(connection)
     uptime = int(time.monotonic() - port.started_at)
     return {
         "Server": {
@@ -71,9 +96,13 @@ def _sections(connection: Connection) -> Mapping[str, Mapping[str, object]]:
             "used_memory_human": f"{usage['bytes'] / 2**20:.2f}M",
             "used_memory_rss": resident_bytes(),
             "maxmemory": int(port.settings.max_memory),
-            "maxmemory_policy": _configuration(connection)["maxmemory-policy"],
+            "maxmemory_human": f"{port.settings.max_memory / 2**20:.2f}M",
+            "maxmemory_policy": configuration["maxmemory-policy"],
         },
-        "Persistence": {"loading": int(not connection.gateway.is_open())},
+        "Persistence": {
+            "loading": int(not connection.gateway.is_open()),
+            "aof_enabled": int(configuration["appendonly"] == "yes"),
+        },
         "Stats": {
             "total_connections_received": port.stats.accepted,
             "total_commands_processed": sum(port.stats.commands.values()),
@@ -87,28 +116,32 @@ def _sections(connection: Connection) -> Mapping[str, Mapping[str, object]]:
         "Replication": {"role": "master", "connected_slaves": 0},
         "CPU": {"used_cpu_sys": f"{cpu.system:.6f}", "used_cpu_user": f"{cpu.user:.6f}"},
         "Cluster": {"cluster_enabled": 0},
-        "Keyspace": {"db0": f"keys={usage['entries']},expires=0,avg_ttl=0"} if usage["entries"] else {},
     }
 
 
 def _configuration(connection: Connection) -> Mapping[str, object]:
     settings = connection.port.settings
+    namespace = settings.namespace(namespace_of(prefix_of(connection.database)))
+    is_strict, has_disk = namespace.consistency == "strict", settings.data_dir is not None
+    eviction = "allkeys-lfu" if namespace.policy == "lfu" else "allkeys-lru"
     return {
-        "appendonly": "no",
+        "appendonly": "yes" if has_disk and (is_strict or namespace.journal != "none") else "no",
         "cluster-enabled": "no",
         "databases": DATABASES,
         "maxclients": connection.port.clients.limit,
         "maxmemory": int(settings.max_memory),
-        "maxmemory-policy": "allkeys-lfu" if settings.policy == "lfu" else "allkeys-lru",
+        "maxmemory-policy": "noeviction" if is_strict else eviction,
         "notify-keyspace-events": "",
         "proto-max-bulk-len": int(settings.max_value_bytes),
-        "save": "",
+        "save": f"{ceil(settings.snapshot_seconds)} 1" if has_disk and settings.snapshot_seconds else "",
         "timeout": 0,
     }
 
 
 @command(
-    "config|get", -3, "Knows ten parameters. `save` and `appendonly` do not reflect snapshots or the journal."
+    "config|get",
+    -3,
+    "Knows ten parameters. `appendonly` and `maxmemory-policy` describe the selected database.",
 )
 def config_get(connection: Connection, args: list[bytes]) -> Reply:
     patterns = [Glob(pattern) for pattern in _names(args)]
@@ -167,8 +200,8 @@ def _describe(name: bytes) -> Reply:
         flags = ["readonly" if found.writes is NONE else "write"]
         if not isinstance(keys, slice) or found.reads not in (NONE, keys):
             flags.append("movablekeys")
-        elif keys is not NONE:
-            positions = [keys.start, (keys.stop or 0) - 1, keys.step or 1]
+        if isinstance(keys, slice) and keys is not NONE:
+            positions = [keys.start, (keys.stop or max(0, arity)) - 1, keys.step or 1]
     elif name in LOCAL_NAMES:
         arity = LOCAL_COMMANDS[name].arity if name in LOCAL_COMMANDS else -2
     else:

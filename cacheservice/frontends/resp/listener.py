@@ -18,6 +18,7 @@ from cacheservice.rpc.acceptor import Acceptor
 from cacheservice.rpc.server import MemoryBudget
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Gateway
+from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 
 KEEPALIVE_SECONDS = 300
@@ -40,8 +41,8 @@ class RedisListener(Acceptor):
         self.clients = Clients(settings.connection_limit, budget, stats)
         self._open: dict[Connection, asyncio.Future[None]] = {}
 
-    def serve(self, gateway: Gateway) -> None:
-        self.port = Port(gateway, self._settings, self._stats, self.clients)
+    def serve(self, gateway: Gateway, databases: DatabaseSizes) -> None:
+        self.port = Port(gateway, self._settings, self._stats, self.clients, databases)
         if self._listening:
             self.port.tracking_table = TrackingTable(self.port)
             self.port.revise_misses = StampedeGuard(self.port).revise if gateway.any_load_wait else None

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from cacheservice.errors import Unauthenticated
 from cacheservice.frontends.resp.connection import Connection
+from cacheservice.frontends.resp.pubsub import Subscriptions
 from cacheservice.frontends.resp.registry import command
+from cacheservice.frontends.resp.tracking import Tracking
+from cacheservice.frontends.resp.transactions import is_in_multi
 from cacheservice.resp.database import DATABASES
 from cacheservice.resp.protocol import OK, Error, Map, Reply, Status, Verbatim
 from cacheservice.resp.table import SYNTAX, integer, shown, wrong_arity
@@ -131,29 +135,63 @@ def client_setinfo(connection: Connection, args: list[bytes]) -> Reply:
     return OK
 
 
-@command("client|info", 2, "Has fewer fields.")
+_FIELDS = "Has the fields of Redis 7. Those of its buffers are 0, and `cmd` has no subcommand."
+
+
+@command("client|info", 2, _FIELDS)
 def client_info(connection: Connection, _: list[bytes]) -> Reply:
     return Verbatim(_describe(connection))
 
 
-@command("client|list", 2, "Lists the clients of this node, and to an application only its own. No filters.")
-def client_list(connection: Connection, _: list[bytes]) -> Reply:
+@command("client|list", -2, f"{_FIELDS} Lists the clients of this node, and to an application only its own.")
+def client_list(connection: Connection, args: list[bytes]) -> Reply:
+    is_wanted = _client_filter(args[2:])
     clients = [each for each in connection.port.clients.by_id.values() if isinstance(each, Connection)]
-    return Verbatim("".join(_describe(each) for each in clients if connection.account in ("", each.account)))
+    visible = [each for each in clients if connection.account in ("", each.account)]
+    return Verbatim("".join(map(_describe, filter(is_wanted, visible))))
+
+
+def _client_filter(options: list[bytes]) -> Callable[[Connection], bool]:
+    if not options:
+        return lambda _: True
+    if options[0].lower() == b"id" and options[1:]:
+        ids = {integer(each, "ERR Invalid client ID") for each in options[1:]}
+        return lambda client: client.id in ids
+    if options[0].lower() != b"type" or len(options) != 2:
+        raise Error(SYNTAX)
+    kind = options[1].lower()
+    if kind not in (b"normal", b"pubsub", b"master", b"primary", b"replica", b"slave"):
+        raise Error(f"ERR Unknown client type '{shown(options[1])}'")
+    return lambda client: kind == (b"pubsub" if client.subscriptions else b"normal")
 
 
 def _describe(connection: Connection) -> str:
-    peer = connection.transport.get_extra_info("peername")
+    peer, own = (connection.transport.get_extra_info(name) for name in ("peername", "sockname"))
+    socket, tracking = connection.transport.get_extra_info("socket"), Tracking.of(connection)
+    held = connection.subscriptions if isinstance(connection.subscriptions, Subscriptions) else None
+    flags = {"P": held, "x": is_in_multi(connection), "t": tracking is not None}
     fields = {
         "id": connection.id,
         "addr": join_address(*peer[:2]) if peer else "",
+        "laddr": join_address(*own[:2]) if own else "",
+        "fd": socket.fileno() if socket else -1,
         "name": "",
         "age": connection.age_seconds,
         "idle": connection.idle_seconds,
+        "flags": "".join(flag for flag, is_set in flags.items() if is_set) or "N",
         "db": connection.database,
+        "sub": len(held.channels) if held else 0,
+        "psub": len(held.patterns) if held else 0,
+        "ssub": 0,
+        "multi": len(connection.multi.commands) if is_in_multi(connection) else -1,
+        "watch": len(connection.multi.watched),
+        **dict.fromkeys(("qbuf", "qbuf-free", "argv-mem", "multi-mem", "rbs", "rbp", "obl", "oll"), 0),
         "omem": connection.budget.unsent,
         "tot-mem": connection.budget.held,
-        "user": connection.caller.name,
+        "events": "rw" if connection.budget.unsent else "r",
+        "cmd": connection.last_command.decode(),
+        "user": connection.caller.name if connection.port.settings.access_file else "default",
+        "redir": -1 if tracking is None else tracking.redirect,
         "resp": connection.version,
         "lib-name": "",
         "lib-ver": "",

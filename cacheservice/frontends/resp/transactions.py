@@ -104,8 +104,12 @@ async def exec_(connection: Connection, _: list[bytes]) -> Reply:
         state.clear()
 
 
+def is_in_multi(connection: Connection) -> bool:
+    return connection.intercept is _enqueue
+
+
 def _leave(connection: Connection, name: str) -> None:
-    if connection.intercept is not _enqueue:
+    if not is_in_multi(connection):
         raise Error(f"ERR {name} without MULTI")
     connection.intercept = None
 

@@ -54,7 +54,9 @@ class AdminServicer:
         relay: Callable[[pb.RelayRequest, float], Awaitable[pb.RelayResponse]],
         regions: Callable[[], Iterable[pb.RegionStats]],
         status: Callable[[], pb.StatusResponse],
+        databases: Callable[[], Awaitable[list[pb.RedisDatabase]]],
     ) -> None:
+        self._databases = databases
         self._status = status
         self._relay = relay
         self._regions = regions
@@ -72,6 +74,12 @@ class AdminServicer:
         return self._status()
 
     async def Stats(self, request: pb.StatsRequest, context: Context) -> pb.StatsResponse:
+        if request.only_databases:
+            return pb.StatsResponse(
+                node_id=self._settings.node_id,
+                databases=await self._databases(),
+                ring_epoch=self._node.ring_epoch(),
+            )
         parts = self._node.shard.store.parts
         stores = list(parts.values())
         usage = await self._node.sweeps.usage(MAX_REPORTED_NAMESPACES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from redis.asyncio import Redis
 
-from tests.unit.frontends.resp.clients import RedisClient, RedisCluster
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -20,7 +20,7 @@ async def test_redis_py_understands_the_replies(cluster: RedisCluster, protocol:
     ) as redis:
         await redis.set("a", 1)
         info = await redis.info()
-        assert (info["role"], info["loading"], info["db0"]["keys"]) == ("master", 0, 1)
+        assert (info["role"], info["loading"], info["aof_enabled"]) == ("master", 0, 0)
         assert await redis.info("cluster") == {"cluster_enabled": 0}
         assert await redis.config_get("data*") == {"databases": "16"}
         own = await redis.client_info()
@@ -43,3 +43,35 @@ async def test_refusals_have_the_texts_that_clients_match(redis: RedisClient) ->
         "ERR wrong number of arguments for 'client|id' command",
         "ERR DB index is out of range",
     ]
+
+
+async def test_info_counts_each_key_of_the_cluster_once_in_its_database() -> None:
+    async with redis_cluster(3) as cluster, Redis.from_url(cluster.redis_urls[2], socket_timeout=60) as other:
+        redis = await cluster.connect()
+        assert await other.info("keyspace") == {}
+        pages = [f"SET page:{number} x EX 600000" for number in range(30)]
+        await redis.pipeline("SET @db7:a 1", "SELECT 1", *pages, "SADD kept a", "SET gone 1", "DEL gone")
+        assert await other.info("keyspace") == {
+            "db0": {"keys": 1, "expires": 0, "avg_ttl": 0},
+            "db1": {"keys": 31, "expires": 30, "avg_ttl": pytest.approx(600_000_000, rel=0.01)},
+        }
+        assert "db1" in await other.info()
+
+
+async def test_the_list_of_clients_shows_what_they_do(cluster: RedisCluster, redis: RedisClient) -> None:
+    subscriber, writer = await cluster.connect(), await cluster.connect()
+    await subscriber.pipeline("SUBSCRIBE a", "SUBSCRIBE b", "PSUBSCRIBE c*")
+    writer_id, *_ = await writer.pipeline("CLIENT ID", "WATCH a", "MULTI", "INCR a")
+
+    async def only(options: str) -> dict[str, str]:
+        [line] = (await redis(f"CLIENT LIST {options}")).decode().splitlines()
+        return dict(field.split("=") for field in line.split())
+
+    assert (await only("TYPE pubsub")).items() >= {
+        "flags": "P",
+        "sub": "2",
+        "psub": "1",
+        "multi": "-1",
+    }.items()
+    expected = {"flags": "x", "multi": "1", "watch": "1", "cmd": "incr", "user": "default"}
+    assert (await only(f"ID {writer_id}")).items() >= expected.items()

@@ -1,0 +1,122 @@
+"""Counts the keys of the Redis databases in the whole cluster, for INFO."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+from time import monotonic, thread_time
+from typing import Final
+
+from cacheservice.errors import CacheServiceError
+from cacheservice.keys import is_in_database_0, namespace_of
+from cacheservice.membership import Member
+from cacheservice.node.node import Node
+from cacheservice.resp.database import DATABASES, prefix_of
+from cacheservice.rpc.channel import CallFailed
+from cacheservice.server.peers.admin import admin_of
+from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.server.peers.gossip import Gossip
+from cacheservice.store.entry import Freshness, dead_at, freshness, is_absent, ttl_of
+from cacheservice.v1.admin_pb2 import RedisDatabase, StatsRequest
+
+FEW_ENTRIES: Final = 1_000
+RECOUNT_PAUSE_FACTOR: Final = 100
+"""With more than FEW_ENTRIES, a node keeps its numbers for this many times the CPU time of counting."""
+TIMEOUT_SECONDS: Final = 5.0
+"""Time after which a node's previous numbers are used."""
+HASTY_SECONDS: Final = 0.1
+"""The same for a caller in a hurry."""
+FRESH_SECONDS: Final = 1.0
+"""Age up to which such a caller gets the previous numbers at once."""
+
+_NUMBERS: Final = {namespace_of(prefix_of(number)): number for number in range(1, DATABASES)}
+
+
+class DatabaseSizes:
+    """Counts only on demand. Each key counts at its primary."""
+
+    def __init__(self, node: Node, gossip: Gossip, channels: PeerChannels) -> None:
+        self._node = node
+        self._gossip = gossip
+        self._channels = channels
+        self._counting: asyncio.Task[list[RedisDatabase]] | None = None
+        self._recounts_at = 0.0
+        self._asking: asyncio.Task[None] | None = None
+        self._asked_at = 0.0
+        self._by_node: dict[str, list[RedisDatabase]] = {}
+
+    async def of_cluster(self, *, is_hasty: bool) -> list[RedisDatabase]:
+        """Returns the databases that have keys, in order. A slow node's numbers may be old or missing."""
+        is_fresh = is_hasty and monotonic() < self._asked_at + FRESH_SECONDS
+        if self._asking is None or (self._asking.done() and not is_fresh):
+            self._asking, self._asked_at = asyncio.create_task(self._ask_all()), monotonic()
+        if not self._asking.done():
+            left = max(0.0, self._asked_at + HASTY_SECONDS - monotonic())
+            await asyncio.wait([self._asking], timeout=left if is_hasty else None)
+        totals: dict[int, RedisDatabase] = {}
+        for parts in self._by_node.values():
+            for part in parts:
+                total = totals.setdefault(part.number, RedisDatabase(number=part.number))
+                total.keys += part.keys
+                total.expiring_keys += part.expiring_keys
+                total.ttl_seconds += part.ttl_seconds
+        return [totals[number] for number in sorted(totals)]
+
+    async def of_node(self) -> list[RedisDatabase]:
+        """Returns the numbers of the keys whose primary is this node."""
+        is_due = monotonic() >= self._recounts_at or len(self._node.shard.store) <= FEW_ENTRIES
+        if self._counting is None or (self._counting.done() and is_due):
+            self._counting = asyncio.create_task(self._count())
+        return await asyncio.shield(self._counting)
+
+    async def close(self) -> None:
+        if tasks := [task for task in (self._asking, self._counting) if task is not None]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _ask_all(self) -> None:
+        members = {each.node_id: each for each in self._gossip.members if each.is_reachable}
+        self._by_node = {node_id: parts for node_id, parts in self._by_node.items() if node_id in members}
+        await asyncio.gather(*map(self._ask, members.values()))
+
+    async def _ask(self, member: Member) -> None:
+        with suppress(CallFailed, CacheServiceError, TimeoutError):
+            if member.node_id == self._node.node_id:
+                parts = await asyncio.wait_for(self.of_node(), TIMEOUT_SECONDS)
+            else:
+                admin, request = admin_of(self._channels, member), StatsRequest(only_databases=True)
+                parts = list((await admin.Stats(request, timeout=TIMEOUT_SECONDS)).databases)
+            self._by_node[member.node_id] = parts
+
+    async def _count(self) -> list[RedisDatabase]:
+        """Looks at every entry, a segment at a time, because a sample would miss a small database."""
+        node, seconds = self._node, 0.0
+        tallies: defaultdict[int, list[int]] = defaultdict(lambda: [0, 0, 0])
+        began = thread_time()
+        for _, entries in node.shard.store.walk():
+            now = node.now_ms()
+            for key, packed in entries:
+                number = 0 if is_in_database_0(key) else _NUMBERS.get(namespace_of(key))
+                if (
+                    number is not None
+                    and _exists(packed, now)
+                    and node.ownership.primary_of(key) == node.node_id
+                ):
+                    tally, ttl_ms = tallies[number], ttl_of(packed, now)
+                    tally[0] += 1
+                    tally[1] += ttl_ms > 0
+                    tally[2] += ttl_ms
+            seconds += thread_time() - began
+            await asyncio.sleep(0)
+            began = thread_time()
+        self._recounts_at = monotonic() + seconds * RECOUNT_PAUSE_FACTOR
+        return [
+            RedisDatabase(number=number, keys=keys, expiring_keys=expiring, ttl_seconds=ttl_ms / 1_000)
+            for number, (keys, expiring, ttl_ms) in tallies.items()
+        ]
+
+
+def _exists(packed: bytes, now: int) -> bool:
+    return dead_at(packed) > now and freshness(packed, now) is Freshness.FRESH and not is_absent(packed)
