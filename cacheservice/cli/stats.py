@@ -69,7 +69,7 @@ _COLOCATED_COLUMNS = ("colocated", "primary", "replicas", "entries", "bytes", "o
 _REGION_COLUMNS = ("region", "node", "state", "lag, s", "queued", "sent", "received", "gaps")
 _SLOW_CALLS_PER_REASON = 5
 """Maximum number of slow calls that are shown for each reason."""
-_NON_COUNTER_FIELDS = ("node_id", "parts", "namespaces", "callers", "slow_calls", "regions")
+_NON_COUNTER_FIELDS = ("node_id", "parts", "namespaces", "callers", "slow_calls", "regions", "redis_refusals")
 """Fields of StatsResponse that `stats` omits from its table of counters."""
 _NAMESPACE_COLUMNS = (
     "namespace",
@@ -177,6 +177,7 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
             "A colocated namespace has only the memory and the core of its primary, however many nodes run."
         )
     _print_regions(found)
+    _print_refusals(found)
     if largest:
         print()
         print_table(("big key", "bytes", "elements", "nodes"), [big.row() for big in largest])
@@ -235,6 +236,22 @@ def _print_regions(found: Sequence[StatsResponse]) -> None:
         print_table(_REGION_COLUMNS, sorted(rows))
     for region, error in errors.items():
         print(f"region {region}: {error!r}")
+
+
+def _print_refusals(found: Sequence[StatsResponse]) -> None:
+    by_kind: defaultdict[tuple[str, str], list[admin_pb2.RedisRefusal]] = defaultdict(list)
+    refusals = [refusal for response in found for refusal in response.redis_refusals]
+    for refusal in sorted(refusals, key=lambda each: each.seconds_ago):
+        by_kind[refusal.command, refusal.reason].append(refusal)
+    if by_kind:
+        rows = [
+            (*kind, sum(each.count for each in parts), round(parts[0].seconds_ago))
+            for kind, parts in by_kind.items()
+        ]
+        print()
+        print_table(("refused Redis command", "reason", "count", "seconds ago"), rows)
+    for (command, _), parts in by_kind.items():
+        print(f"{command}: {parts[0].advice}")
 
 
 async def _stats_and_big_keys(

@@ -13,11 +13,14 @@ from typing import Final
 from cacheservice.errors import (
     CacheServiceError,
     CollectionTooLarge,
+    format_key,
+    DeadlineExceeded,
+    InternalError,
     InvalidArgument,
     NamespaceFull,
     PermissionDenied,
+    Unavailable,
     WrongKind,
-    format_key,
 )
 from cacheservice.keys import (
     DATABASE_MARK,
@@ -126,6 +129,8 @@ def error_reply(error: CacheServiceError) -> Error:
         return Error(f"NOPERM {error.message}")
     if error.metadata.get("bound") == TOGETHER:
         return Error(f"{CROSS_SLOT}: {error.message}")
+    if isinstance(error, (Unavailable, DeadlineExceeded, InternalError)):
+        return Error(f"ERR {error.message} ({error.reason})")  # Marks it as a failure, and no refusal.
     return Error(f"{'OOM' if isinstance(error, NamespaceFull) else 'ERR'} {error.message}")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import re
 from collections.abc import Iterator
+from functools import partial
 from time import thread_time
 from typing import Any, Final
 
@@ -14,7 +15,7 @@ from cacheservice.resp.database import Database, cross_slot, error_reply, how_to
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.keys import TYPE_NAMES
 from cacheservice.resp.lua import interpreter
-from cacheservice.resp.lua.interpreter import Interpreter, outcome_of
+from cacheservice.resp.lua.interpreter import Call, Interpreter, outcome_of
 from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import (
     Encoded,
@@ -75,15 +76,24 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
     calls = _Calls(db, may_write=b"no-writes" not in flags_of(args[1]) and args[0].lower() == b"eval")
     outcome, used_before = "ok", INTERPRETER.used_seconds
     try:
-        return Encoded(INTERPRETER.run(args[1], keys, args[3 + len(keys) :], db.version, calls.call))
+        return Encoded(INTERPRETER.run(args[1], keys, args[3 + len(keys) :], db.version, partial(_reported, db, calls.call)))
     except Error as error:
         outcome = outcome_of(error)
+        db.keyspace.report_script_error(args, error.text)
         raise
     finally:
         db.script_seconds += INTERPRETER.used_seconds - used_before
         RUNS["error" if calls.refusal else outcome] += 1
         if calls.refusal:
             raise Error(calls.refusal)
+
+
+def _reported(db: Database, call: Call, args: list[bytes], version: int) -> Any:
+    """Calls a command for a script, and reports its error, which `redis.pcall` could swallow."""
+    reply = call(args, version)
+    if args and isinstance(reply, dict) and b"err" in reply:
+        db.keyspace.report_script_error(args, reply[b"err"].decode(errors="replace"))
+    return reply
 
 
 # Only scripts get to the next three: the front end has its own commands of these names.

@@ -249,6 +249,7 @@ class NodeServer:
         await self._http_server.start()
         self._redis.serve(self._gateway, self._databases)
         shard = self._node.shard
+        shard.on_script_error = self._telemetry.redis.refusals.check_error
         shard.recent_traffic.flush_soon = partial(asyncio.get_running_loop().call_soon, shard.traffic)
         loops: dict[str, Callable[[], Awaitable[None]]] = {
             "store": partial(maintain_store, self._node.shard, clock),
@@ -453,6 +454,7 @@ class NodeServer:
             partial(region_stats, node),
             self._status.response,
             self._databases.of_node,
+            self._telemetry.redis.refusals.latest_first,
         )
         self._peer = PeerServicer(
             node,

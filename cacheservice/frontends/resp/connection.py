@@ -29,8 +29,8 @@ from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
-from cacheservice.resp.protocol import Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
+from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.table import COMMANDS, lookup
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
@@ -131,6 +131,8 @@ class Connection(Client):
         self._output = Output(transport, self.budget)
         self._next: list[bytes] | None = None
         """A parsed command that has not begun."""
+        self._alone: list[bytes] | None = None
+        """The command that runs alone, until it has its reply."""
         self._window: Window | None = None
         self._max_transactions = INITIAL_TRANSACTIONS
         self._window_done = self._on_window_done
@@ -341,6 +343,7 @@ class Connection(Client):
                 )
             except Exception:
                 return window  # Run alone, the command is split across hash tags, or gets its error reply.
+            request.name = name
             window = window or Window(
                 self.caller, self.version, self.budget, self._window_done, self._max_transactions
             )
@@ -354,6 +357,7 @@ class Connection(Client):
         except ProtocolError as error:
             if may_reply:  # Otherwise the parser raises it again after the earlier commands.
                 self.port.stats.dropped["protocol"] += 1
+                self._alone = [b""]
                 self._reply(Error(f"ERR Protocol error: {error}"))
                 self.quit()
             return None
@@ -376,6 +380,9 @@ class Connection(Client):
         requests, replies = window.requests, window.take_replies()
         self._window, self.is_busy = window if window.requests else None, False
         try:
+            for row, reply in enumerate(replies):
+                if reply[0] == ord("-"):
+                    self.port.stats.refusals.check_reply([requests[row].name], Encoded(reply))
             if any_unfinished(replies):
                 self._reply(finish_window(self, requests, replies))
             elif self.port.revise_misses is None or self.is_closed:
@@ -393,6 +400,7 @@ class Connection(Client):
         if name in _HTTP:
             self.port.clients.drop(self, "protocol")
             return
+        self._alone = args
         try:
             if self.account is None and name not in _BEFORE_AUTH:
                 raise Error(NO_AUTH)
@@ -418,6 +426,9 @@ class Connection(Client):
             self.is_busy = True
             reply.future.add_done_callback(partial(self._on_command_done, reply))
         else:
+            args, self._alone = self._alone, None
+            if args is not None and self.account is not None and isinstance(reply, (Error, Encoded)):
+                self.port.stats.refusals.check_reply(args, reply)
             self._replies.append(encode(reply, self.version))
 
     def _on_command_done(self, reply: Deferred[object], _: object) -> None:

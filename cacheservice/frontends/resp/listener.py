@@ -12,6 +12,7 @@ from typing import cast
 from cacheservice.frontends.resp import introspection, keyspace, pubsub, scripts, session, transactions  # noqa: F401 (they register their commands)
 from cacheservice.frontends.resp.clients import Clients
 from cacheservice.frontends.resp.connection import Connection, Port
+from cacheservice.frontends.resp.registry import LOCAL_NAMES
 from cacheservice.frontends.resp.stampede import StampedeGuard
 from cacheservice.frontends.resp.tracking import TrackingTable
 from cacheservice.rpc.acceptor import Acceptor
@@ -38,6 +39,7 @@ class RedisListener(Acceptor):
         super().__init__(tls)
         self._settings = settings
         self._stats = stats
+        stats.refusals.local_names = LOCAL_NAMES
         self.clients = Clients(settings.connection_limit, budget, stats)
         self._open: dict[Connection, asyncio.Future[None]] = {}
 

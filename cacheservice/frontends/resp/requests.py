@@ -26,6 +26,7 @@ class Request:
     def __init__(self, kind: int, keys: list[str]) -> None:
         self.kind = kind
         self.keys = keys
+        self.name = b""
         self.is_array = False
         """Whether a GET replies as MGET does."""
         self.rows = _NO_ROWS

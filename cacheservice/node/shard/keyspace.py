@@ -250,6 +250,10 @@ class Keyspace:
         kind = self._kind_of(data, 0)
         self._stage(key, Item(kind, head, data) if kind else _MISSING)
 
+    def report_script_error(self, args: list[bytes], text: str) -> None:
+        if self._shard.on_script_error is not None:
+            self._shard.on_script_error(args, text)
+
     def savepoint(self) -> dict[str, Item | None]:
         """Begins a nested transaction. Pass the result to `release` at its end."""
         outer, self._undo = self._undo, {}

@@ -86,6 +86,8 @@ class Shard:
         self.staging = Staging(store, clock)
         self.changes = ChangeFeed()
         self.disk = Disk(node_id, namespaces, self.report_evictions)
+        self.on_script_error: Callable[[list[bytes], str], None] | None = None
+        """Gets each command that fails in or as a script, and its error, which the caller may never see."""
         self.makes_deltas = True
         """Whether changes come with a `Change.delta`, which only replicas need."""
         self.clock = clock

@@ -55,7 +55,9 @@ class AdminServicer:
         regions: Callable[[], Iterable[pb.RegionStats]],
         status: Callable[[], pb.StatusResponse],
         databases: Callable[[], Awaitable[list[pb.RedisDatabase]]],
+        refusals: Callable[[], Iterable[pb.RedisRefusal]],
     ) -> None:
+        self._refusals = refusals
         self._databases = databases
         self._status = status
         self._relay = relay
@@ -128,6 +130,7 @@ class AdminServicer:
             ],
             slow_calls=self._slow_calls(),
             regions=self._regions(),
+            redis_refusals=self._refusals(),
             flushes=len(flushing_ms),
             flush_remaining_seconds=max(flushing_ms, default=0) / 1_000,
             ring_epoch=self._node.ring_epoch(),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cacheservice.resp import scripting
 from cacheservice.rpc.server import LATE_SECONDS
+from cacheservice.server.telemetry.refusals import Refusals
 from cacheservice.server.telemetry.series import DurationHistograms, Series, by
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
@@ -17,6 +18,7 @@ class RedisStats:
         self.dropped = {"credentials": 0, "limit": 0, "memory": 0, "protocol": 0, "subscription": 0}
         """Number of connections that the node has closed, by reason."""
         self.commands: dict[bytes, int] = {b"unknown": 0}
+        self.refusals = Refusals()
         self.invalidations = {"key": 0, "all": 0}
         self.protected_misses = {"load": 0, "fresh": 0, "stale": 0, "unprotected": 0}
         self._slow_calls = slow_calls
@@ -47,6 +49,12 @@ class RedisStats:
             "{command}",
             "Commands received on the Redis port.",
             by("cacheservice.operation", {name.decode(): count for name, count in self.commands.items()}),
+        )
+        series.counter(
+            "cacheservice.redis.refused",
+            "{command}",
+            "Commands that were refused although Redis would accept them.",
+            self.refusals.counts(),
         )
         series.counter(
             "cacheservice.redis.invalidations",

@@ -160,6 +160,7 @@ SCENARIOS = {
     "a month of validity": Scenario({EXPIRY: f"{30 * DAY}x60"}),
     "a week of validity": Scenario({EXPIRY: f"{7 * DAY}x60"}, "CertificateExpiresSoon"),
     "an expired CA": Scenario({EXPIRY: "1x60"}, "CertificateExpiresSoon CertificateExpires"),
+    "a first refusal": Scenario({"cacheservice_redis_refused_total": "_x30 1x29"}, "RedisCommandsRefused"),
     "an error": Scenario({ERRORS: "0x29 1x30"}, "LogsErrors"),
     "an error at the start": Scenario({ERRORS: "1x60", UPTIME: JUST_STARTED}, "LogsErrors"),
     "an error long ago": Scenario({ERRORS: "1x60", UPTIME: f"{DAY}+60x60"}),

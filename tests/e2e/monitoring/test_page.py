@@ -17,6 +17,7 @@ import pytest
 from playwright.async_api import Page, expect
 
 from cacheservice.client import Client
+from cacheservice.resp.scripting import DISABLED
 from cacheservice.server.app import NodeServer
 from cacheservice.telemetry.latency import CallWaits
 from cacheservice.testing import NodeProcess, free_port
@@ -106,6 +107,19 @@ async def test_a_browser_shows_it_and_sorts_by_any_column(stack: AsyncExitStack,
         await expect(namespaces).to_have_text(order)
     await expect(browser_page).to_have_title("shop-cache - cacheservice")
     assert errors == []
+
+
+async def test_refused_redis_commands_are_summed_over_the_nodes(
+    stack: AsyncExitStack, browser_page: Page
+) -> None:
+    nodes = await cluster(stack)
+    for node in nodes:
+        node._telemetry.redis.refusals.check_error([b"EVAL"], DISABLED)
+    await browser_page.goto(f"http://127.0.0.1:{nodes[0].http_port}/")
+    await expect(browser_page.locator("#refusals")).to_be_visible()
+    command, reason, count, _, advice = await browser_page.locator("#refusals td").all_text_contents()
+    assert (command, reason, count) == ("eval", "scripts_disabled", "2")
+    assert "redis_scripts = true" in advice
 
 
 async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute(

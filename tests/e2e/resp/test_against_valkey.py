@@ -12,6 +12,7 @@ import pytest
 
 from cacheservice.resp import slices
 from cacheservice.resp.protocol import encode
+from cacheservice.resp.refusals import refusal_of
 from cacheservice.resp.table import COMMANDS
 from cacheservice.testing import LocalCluster
 from tests.e2e.importers.servers import RedisProcess
@@ -113,6 +114,9 @@ def test_replies_are_the_same(
         found = replies(ports[number % len(ports)], version, commands, now)
         for at, args in enumerate(commands):
             assert found[at] == expected[at], f"seed {seed}: {args} after {commands[max(0, at - 8) : at]}"
+            for head, _ in [expected[at], *expected[at].items]:
+                if head.startswith(b"-") and b"unknown command" not in head.lower():
+                    assert not refusal_of(args, head[1:-2].decode(errors="replace")), "Redis gives it too"
 
 
 def test_every_command_on_keys_has_a_template() -> None:

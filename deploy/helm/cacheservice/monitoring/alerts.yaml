@@ -291,6 +291,19 @@ groups:
           description: From then on new connections fail, also between nodes.
           runbook_url: docs/operations/runbook.md#certificates-expire-or-cannot-be-loaded
 
+      - alert: CacheserviceRedisCommandsRefused
+        # A series begins with its first refusal, which increase() does not see.
+        expr: >
+          group by (job, cacheservice_operation, cacheservice_reason) (
+          increase(cacheservice_redis_refused_total{job=~".*cacheservice.*"}[15m]) > 0
+          or (cacheservice_redis_refused_total{job=~".*cacheservice.*"}
+          unless last_over_time(cacheservice_redis_refused_total{job=~".*cacheservice.*"}[1h] offset 15m)))
+        labels: {severity: warning}
+        annotations:
+          summary: "The Redis command {{ $labels.cacheservice_operation }} is refused: {{ $labels.cacheservice_reason }}"
+          description: Redis would accept it, and the program may ignore the error. `cacheservice stats` says what to do.
+          runbook_url: docs/operations/runbook.md#redis-commands-are-refused
+
       - alert: CacheserviceLogsErrors
         expr: >
           increase(cacheservice_log_messages_total{job=~".*cacheservice.*", cacheservice_log_level="error"}[15m]) > 0

@@ -93,6 +93,8 @@ async def test_the_document_lists_them_all(stack: AsyncExitStack) -> None:
     written["rpc_server_call_duration_seconds"].remove("error_type")
     # Nor is there an access file.
     del written["cacheservice_caller_refused_total"], written["cacheservice_caller_evictions_total"]
+    # Nor is a Redis command refused.
+    del written["cacheservice_redis_refused_total"]
     # Nor TLS.
     del written["cacheservice_reload_failing"], written["cacheservice_certificate_expiry_time_seconds"]
     assert written == served

@@ -1,0 +1,121 @@
+"""Tells the errors that Redis would not have given from those that it gives too.
+
+A reply may come from another node, already encoded, so its text is all that there is to go by. Every error is
+a refusal unless it is listed here as Redis's own: a new limit is counted without further code. The comparison
+with Valkey fails if one of Redis's errors is missing.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+OTHER: Final = "other"
+"""Stands for all commands whose names are not known."""
+_MAX_ADVICE_CHARACTERS: Final = 400
+
+_AS_IN_REDIS: Final = re.compile(
+    r"(WRONGTYPE|NOAUTH|WRONGPASS|NOPERM|NOPROTO|NOSCRIPT|NOTBUSY|BUSYKEY|LOADING|UNBLOCKED) "
+    r"|EXECABORT Transaction discarded because of previous errors"
+    r"|ERR ("
+    r"[Ss]yntax error|[Ww]rong number of arg|no such key|invalid |Invalid |Unrecognized option"
+    r"|Unsupported option|Unknown client type|Protocol version|Protocol error: (?!invalid \w*bulk length)"
+    r"|(hash |weight )?value is (not|NaN)|value is out of range(?!, count must)|(DB )?index (is )?out of range"
+    r"|(bit offset|bit|offset|timeout) is (not|out of range|negative)|min or max|resulting score"
+    r"|(increment|decrement)[\w ]* would|[\w ]+ can't be (negative|zero|greater)|num\w+ should|count should"
+    r"|at least 1 input key|source and destination|.* (are not compatible|option can only be used in)"
+    r"|INCR option|ENX flag|The bit argument|BITOP NOT|BITFIELD_RO only|\w+ without MULTI"
+    r"|Command '(multi|watch)' not allowed|Can't execute|max number of clients|.* cannot contain spaces"
+    r"|PREFIX option|Prefix '|You can't (specify|switch)|CLIENT CACHING|SCRIPT FLUSH only"
+    r"|Error compiling script|Unexpected (engine|flag)|Please specify|This Redis command is not allowed"
+    r"|Write commands are not allowed"
+    r")"
+)
+_FAILURE: Final = re.compile(r"ERR (the node is stopping|.* \([A-Z_]+\)$)", re.DOTALL)
+"""An outage, which has alerts of its own. `database.error_reply` appends its reason."""
+_RAISED_BY_SCRIPT: Final = re.compile(r" script: [0-9a-f]{40}(, on @user_script:\d+\.)?$")
+_MISSING_IN_LUA: Final = re.compile(r"nonexistent global variable '(cmsgpack|coroutine|loadstring)'")
+_UNKNOWN: Final = re.compile(r"ERR [Uu]nknown (sub)?command")
+_QUOTED: Final = re.compile(r"""(?<!\w)('(\\.|[^'\\])*'|"[^"']*'(\\.|[^"\\])*")""")
+"""A key as `format_key` shows it."""
+
+_REASONS: Final = [
+    (
+        "cross_slot",
+        re.compile(r"^CROSSSLOT"),
+        "set colocate = true for the database, or give the keys one hash tag",
+    ),
+    ("scripts_disabled", re.compile(r"redis_scripts|package lupa"), "set redis_scripts = true on every node"),
+    ("key_size", re.compile(r"(key|field|channel) must be (at most|1 to) \d"), "use a hash of a long name"),
+    ("value_size", re.compile(r"max_value_bytes"), "raise max_value_bytes"),
+    ("message_size", re.compile(r"max_message_bytes|bulk length"), "raise max_message_bytes, or send less"),
+    (
+        "collection_size",
+        re.compile(r"at once, more than|too large for DUMP"),
+        "work on the collection in parts",
+    ),
+    ("memory", re.compile(r"^OOM|does not fit in a store"), "raise max_memory, or the namespace's share"),
+    ("regions", re.compile(r'regions = "local"'), 'set regions = "local" for the namespace'),
+    ("unsupported", re.compile(r"not supported|not allowed|DUMP payload"), "keep this program on Redis"),
+]
+"""Each reason, the errors that have it, and the remedy. The first match applies, or else "limit"."""
+
+_MISSING_COMMANDS: Final = frozenset(
+    """acl bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin debug delex digest
+    fcall fcall_ro function geoadd geodist geohash geopos georadius georadiusbymember geosearch geosearchstore
+    lastsave lcs migrate monitor move object pfadd pfcount pfmerge psync replconf replicaof save shutdown
+    slaveof sort sort_ro spublish ssubscribe sunsubscribe swapdb sync wait waitaof xack xadd xautoclaim xclaim
+    xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim
+    client|kill client|no-evict client|no-touch client|pause client|reply client|unblock client|unpause
+    command|getkeys config|resetstat config|rewrite config|set memory|doctor memory|purge memory|stats
+    pubsub|shardchannels pubsub|shardnumsub script|debug slowlog|reset""".split()  # noqa: SIM905
+)
+"""Commands of Redis that are counted under their names even if the table lacks them."""
+_MODULES: Final = ("bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts")
+_PROBES: Final = frozenset(
+    """asking cluster sentinel client|capa client|maint_notifications command|docs commandlog
+    latency|histogram""".split()  # noqa: SIM905
+)
+"""What clients and exporters send to learn about a server. They expect that it may be unknown."""
+
+
+def refusal_of(args: list[bytes], text: str) -> tuple[str, str] | None:
+    """Returns the reason and advice if the error `text` of a command is a refusal. The advice has no keys."""
+    if _RAISED_BY_SCRIPT.search(text):  # The program's own text, or the error of a command that it called.
+        if missing := _MISSING_IN_LUA.search(text):
+            return "unsupported", f"Scripts have no {missing[1]}. To do: keep this program on Redis"
+        if not text.startswith("ERR not enough memory script: "):
+            return None
+    if _UNKNOWN.match(text):
+        if not _PROBES.isdisjoint(_names(args)):
+            return None
+        return (
+            "unknown_command",
+            "There is no such command, nor a setting for it. To do: keep its program on Redis",
+        )
+    if _AS_IN_REDIS.match(text) or _FAILURE.match(text):
+        return None
+    if "scripts are disabled" in text:  # Another node quotes the error.
+        text = "ERR scripts are disabled (redis_scripts)"
+    shown = _QUOTED.sub("...", text).encode(errors="replace").decode()
+    error = shown[:_MAX_ADVICE_CHARACTERS].removeprefix("ERR ")
+    for reason, pattern, remedy in _REASONS:
+        if pattern.search(shown):
+            return reason, f"{error}. To do: {remedy}"
+    return "limit", error
+
+
+def label_of(args: list[bytes], is_known: bool) -> str:
+    """Returns a command's name from a fixed set. `is_known` says that the node has a command of that name."""
+    name, with_subcommand = _names(args)
+    if with_subcommand in _MISSING_COMMANDS:
+        return with_subcommand
+    if is_known or name in _MISSING_COMMANDS:
+        return name
+    module, dot, _ = name.partition(".")
+    return f"{module}.*" if dot and module in _MODULES else OTHER
+
+
+def _names(args: list[bytes]) -> list[str]:
+    words = [arg[:32].lower().decode("latin-1") for arg in args[:2]] or [""]
+    return [words[0], "|".join(words)]

@@ -1,0 +1,106 @@
+"""What Redis would accept is counted, logged and shown when it is refused; other errors are not."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from cacheservice import errors
+from cacheservice.cli.stats import _print_refusals
+from cacheservice.node.collections.large import too_much_to_read
+from cacheservice.resp.database import error_reply
+from cacheservice.resp.refusals import refusal_of
+from cacheservice.v1.admin_pb2 import StatsResponse
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.telemetry.fetching import fetch
+
+
+def refused(cluster: RedisCluster) -> Counter[str]:
+    total = Counter[str]()
+    for server in cluster.servers.values():
+        for row in server._telemetry.redis.refusals.latest_first():
+            total[f"{row.command} {row.reason}"] += row.count
+    return total
+
+
+async def test_refusals_count_once_on_every_path_and_whichever_node_refuses() -> None:
+    async with redis_cluster(3, max_value_bytes=100) as cluster:
+        redis, large = await cluster.connect(), "v" * 101
+        await redis.pipeline(*[f"SET k{number} {large}" for number in range(20)])
+        await redis.pipeline("MULTI", "INCR a", "INCR b", "EXEC", "MULTI", f"APPEND a {large}", "EXEC")
+        await redis.pipeline("MULTI", "XADD s * a b", "EXEC", f"MSETEX 2 a {large} b {large}", "EVAL x 0")
+        await redis.pipeline("CONFIG SET a b", "JSON.GET a", "NONE1", "NONE2", "SET a b IFNE c")
+        await redis(f"SADD a {'m' * 4_000}")
+        redis.writer.write(b"*2\r\n$3\r\nGET\r\n$99999999\r\n")
+        await redis.until_closed()
+        assert refused(cluster) == {
+            "set value_size": 20,
+            "exec cross_slot": 1,
+            "append value_size": 1,
+            "xadd unknown_command": 1,
+            "msetex value_size": 1,
+            "eval scripts_disabled": 1,
+            "config|set unknown_command": 1,
+            "json.* unknown_command": 1,
+            "other unknown_command": 2,
+            "set unsupported": 1,
+            "sadd key_size": 1,
+            "other message_size": 1,
+        }
+
+
+async def test_refusals_in_scripts_count_even_if_they_are_swallowed() -> None:
+    pytest.importorskip("lupa")
+    async with redis_cluster(2, redis_scripts=True, max_value_bytes=1_000) as cluster:
+        redis = await cluster.connect()
+        for script in (
+            "redis.pcall('XLEN', KEYS[1]) return 1",
+            "return redis.call('SETRANGE', KEYS[1], 1000, 'x')",
+            "return redis.error_reply('OVER the limit')",
+            "error('mine')",
+            "return (",
+            "while true do end",
+        ):
+            await redis(["EVAL", script, "1", "a"])
+        assert refused(cluster) == {"xlen unknown_command": 1, "setrange value_size": 1, "eval limit": 1}
+
+
+async def test_errors_of_redis_and_probes_do_not_count(cluster: RedisCluster, redis: RedisClient) -> None:
+    await redis("SET a text")
+    commands = "LPOP a", "INCR a", "GET", "SET a b c", "EXEC", "SELECT 99", "HELLO 4", "CLIENT CACHING yes"
+    probes = "CLUSTER SLOTS", "COMMAND DOCS", "CLIENT MAINT_NOTIFICATIONS ON"
+    assert all(isinstance(reply, str) for reply in await redis.pipeline(*commands, *probes))
+    assert not refused(cluster)
+
+
+async def test_the_operator_learns_the_remedy_but_no_keys(
+    caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with redis_cluster(http_listen="127.0.0.1:0") as cluster:
+        redis, server = await cluster.connect(), cluster.servers["n1"]
+        await redis.pipeline(*[["SINTER", "it's secret", "secret\"'s secret"]] * 2, "SECRET secret")
+        metrics, report = [(await fetch(server.http_port, path)).text for path in ("/metrics", "/cluster")]
+        _print_refusals([StatsResponse(redis_refusals=server._telemetry.redis.refusals.latest_first())])
+    assert 'refused_total{cacheservice_operation="sinter",cacheservice_reason="cross_slot"} 2' in metrics
+    for text in (caplog.text, report, capsys.readouterr().out):
+        assert text.count("set colocate = true for the database") == 1
+        assert "secret" not in text.lower()
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (too_much_to_read("300,000 elements", "250,000"), "collection_size"),
+        (errors.Overloaded("a bound that is yet to be invented"), "limit"),
+        (errors.NamespaceFull("no room"), "memory"),
+        (errors.WrongKind("a list"), None),
+        (errors.NoOwnerReachable("n2 is down"), None),
+        (errors.DeadlineExceeded("too late"), None),
+    ],
+)
+def test_every_error_of_a_node_is_a_refusal_but_for_outages(
+    error: errors.CacheServiceError, reason: str | None
+) -> None:
+    refusal = refusal_of([b"get"], error_reply(error).text)
+    assert (refusal and refusal[0]) == reason
