@@ -40,7 +40,7 @@ _SYNONYMS = {
     "maxclients": "max_connections",
     "maxmemory_policy": "policy",
     "port": "listen",
-    "requirepass": "access_file",
+    "requirepass": "redis_password_file",
     "save": "snapshot_seconds",
     "ttl": "default_ttl_seconds",
 }

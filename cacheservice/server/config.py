@@ -39,6 +39,7 @@ from cacheservice.keys import DATABASE_0, is_in_database_0
 from cacheservice.limits import MAX_COLOCATED, MAX_TTL_SECONDS
 from cacheservice.util.address import is_wildcard, join_address, split_address
 from cacheservice.util.certificates import Certificates, Tls
+from cacheservice.util.passwords import Passwords
 from cacheservice.util.setting_names import ENV_PREFIX
 from cacheservice.util.units import normalize_size, parse_duration
 
@@ -292,6 +293,10 @@ class Settings(InheritedSettings, BaseSettings):
     redis_listen: Address | None = None
     """HOST:PORT of an additional port that speaks the Redis protocol, with the same TLS and access file as
     listen. By default there is none."""
+    redis_password_file: FilePath | None = None
+    """File with the password that Redis clients must send, or with several, one on each line. It protects
+    only redis_listen, not the gRPC port, and without TLS travels in plaintext. It is reloaded when it
+    changes. An access_file has tokens instead."""
     redis_scripts: bool = False
     """Whether Redis clients may run Lua scripts (EVAL). Set it on every node. Needs the extra `lua`."""
     zone: Annotated[str, Field(max_length=MAX_NAME_LENGTH)] = ""
@@ -467,8 +472,20 @@ class Settings(InheritedSettings, BaseSettings):
         if self.access_file is not None and (self.tls_cert is None or self.tls_client_auth == "none"):
             raise ValueError(
                 "access_file needs tls_cert, tls_key and tls_ca, and tls_client_auth require or optional: "
-                "other nodes are known by their certificates"
+                "other nodes are known by their certificates. Without TLS, redis_password_file protects the "
+                "Redis port"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _check_passwords(self) -> Settings:
+        if self.passwords() is not None:
+            if self.redis_listen is None:
+                raise ValueError("redis_password_file needs redis_listen: it protects no other port")
+            if self.access_file is not None:
+                raise ValueError(
+                    "redis_password_file contradicts access_file, whose tokens are the passwords"
+                )
         return self
 
     @model_validator(mode="after")
@@ -557,6 +574,10 @@ class Settings(InheritedSettings, BaseSettings):
         if self.tls_cert is None or self.tls_key is None or self.tls_ca is None:
             return None
         return Certificates(Tls(self.tls_ca, self.tls_cert, self.tls_key, self.tls_server_name), "tls_")
+
+    def passwords(self) -> Passwords | None:
+        """Loads the passwords of the Redis port, if it has any. Raises ValueError for an unusable file."""
+        return None if self.redis_password_file is None else Passwords(self.redis_password_file)
 
     @classmethod
     def settings_customise_sources(

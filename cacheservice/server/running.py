@@ -36,7 +36,13 @@ async def serve(
     server = NodeServer(settings, siblings, parent_started_us)
     address = await server.start()
     on_start()
-    if settings.access_file is None:
+    if settings.redis_password_file is not None and _tls(settings) != "required":
+        _log.warning(
+            "The password protects only the Redis port: anyone who can connect to the gRPC port, %s, has "
+            "full access. Restrict it in the network (docs/operations/security.md)",
+            settings.listen,
+        )
+    elif settings.access_file is None:
         _log.info(
             "%s has full access. Set access_file to restrict it (docs/operations/security.md)",
             "Access control is off: anyone with a certificate signed by tls_ca"

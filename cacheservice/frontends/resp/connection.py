@@ -80,6 +80,7 @@ class Port:
         self.stats = stats
         self.clients = clients
         self.databases = databases
+        self.passwords = settings.passwords()
         self.batcher = Batcher(gateway, stats)
         self.turns = TurnQueue()
         self.max_value_bytes = int(settings.max_value_bytes)
@@ -126,6 +127,7 @@ class Connection(Client):
         self.on_close: list[Callable[[], None]] = []
         """Functions to call once, at RESET or when the connection closes."""
         self.is_closed = False
+        self._authorization = ""
         self._soon = asyncio.get_running_loop().call_soon
         self._parser = Parser(UNAUTHENTICATED_BYTES, self._on_parser_paused)
         self._output = Output(transport, self.budget)
@@ -155,14 +157,19 @@ class Connection(Client):
         """
         names = self.caller.certificate_names
         account = self.gateway.account_of(names, authorization)
-        if account is None:
+        if account is None or not self._has_password(authorization):
             return False
         if not self.port.clients.admit(self, account):
             self.quit()
             raise Error("ERR max number of clients reached")
         self.caller = self.gateway.authenticate(names, authorization, "redis")
+        self._authorization = authorization
         self._parser.max_bytes = int(self.port.settings.max_message_bytes)
         return True
+
+    def _has_password(self, authorization: str) -> bool:
+        passwords = self.port.passwords
+        return passwords is None or passwords.accepts(authorization.removeprefix("Bearer ").encode("latin-1"))
 
     def reset(self) -> None:
         """Enters the state of a new connection. Raises the error of `log_in`."""
@@ -229,7 +236,7 @@ class Connection(Client):
         self.connection_lost()
 
     def is_revoked(self) -> bool:
-        return (
+        return not self._has_password(self._authorization) or (
             self.gateway.account_of(self.caller.certificate_names, self.caller.authorization) != self.account
         )
 

@@ -72,6 +72,8 @@ class RedisListener(Acceptor):
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(1)
+            if self.port.passwords is not None:
+                self.port.passwords.reload_if_changed()
             self.clients.tick()
 
     def _protocol(self) -> asyncio.Protocol:

@@ -21,6 +21,7 @@ REDIS_VERSION = "7.4.0"
 MAX_LABEL_BYTES = 256
 
 _PONG = Status("PONG")
+_WRONG_PASSWORD = "WRONGPASS invalid username-password pair or user is disabled."
 
 
 @command("ping", -1)
@@ -59,8 +60,8 @@ def select(connection: Connection, args: list[bytes]) -> Reply:
 @command(
     "auth",
     -2,
-    "The password is a token of the access file, and the user name is ignored. "
-    "Without an access file, any password is accepted.",
+    "The password is one of `redis_password_file` or a token of the access file, and the user name is "
+    "ignored. Without either file, any password is accepted.",
 )
 def auth(connection: Connection, args: list[bytes]) -> Reply:
     if len(args) > 3:
@@ -74,8 +75,9 @@ def _log_in(connection: Connection, token: bytes) -> None:
     try:
         connection.gateway.authenticate(connection.caller.certificate_names, authorization, "")
     except Unauthenticated:
-        raise Error("WRONGPASS invalid username-password pair or user is disabled.") from None
-    connection.log_in(authorization)
+        raise Error(_WRONG_PASSWORD) from None
+    if not connection.log_in(authorization):
+        raise Error(_WRONG_PASSWORD)
 
 
 @command("hello", -1, f"Reports Redis {REDIS_VERSION}.")

@@ -121,6 +121,13 @@ redis:
   # Databases in which any command, transaction or script works on any keys, as job queues need it. Each has the memory
   # and the core of one pod. Scripts also need settings.redis_scripts=true.
   colocatedDatabases: [15]
+  # A password for this port without TLS, as inside a service mesh: the name of an existing Secret, and the key in it
+  # (docs/operations/security.md). The gRPC port asks for none, so networkPolicy.clients then reach only port 6379.
+  passwordSecret:
+    name: ""
+    key: password
+  # With a password: lets clients reach the gRPC port all the same, where they have full access without it.
+  openGrpc: false
 
 # Port 7710, with /metrics for Prometheus and a page about the cluster (docs/operations/monitoring.md). It has no TLS and asks for no
 # password. It shows the names of namespaces and callers, and keys only with settings.http_keys=shown.

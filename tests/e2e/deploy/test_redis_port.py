@@ -6,7 +6,22 @@ import json
 import os
 from pathlib import Path
 
-from tests.e2e.deploy.rendering import K8S, Tool, charted, kustomized, of_kind, rules, settings, the_pod
+import pytest
+
+from tests.e2e.deploy.rendering import (
+    K8S,
+    Tool,
+    charted,
+    kustomized,
+    of_kind,
+    refusal,
+    rules,
+    settings,
+    the_pod,
+    variables,
+)
+
+PASSWORD = "redis.enabled=true,redis.passwordSecret.name=cache,redis.passwordSecret.key=redis-password"
 
 
 def test_the_port_is_closed_unless_it_is_asked_for(tool: Tool, tmp_path: Path) -> None:
@@ -23,3 +38,24 @@ def test_the_port_is_closed_unless_it_is_asked_for(tool: Tool, tmp_path: Path) -
         assert {"name": "redis", "containerPort": 6379} in the_pod(made)[1]["ports"]
         for holders in (rules(made, "ingress"), [each["spec"] for each in of_kind(made, "Service")]):
             assert [{port["port"] for port in each["ports"]} for each in holders].count({6379, 7700}) == 1
+
+
+@pytest.mark.parametrize(("more", "ports"), [("", {6379}), (",redis.openGrpc=true", {6379, 7700})])
+def test_a_password_closes_the_grpc_port_to_clients(tool: Tool, more: str, ports: set[int]) -> None:
+    made = charted(tool, "--set", PASSWORD + more)
+    [rule] = rules(made, "ingress", "cacheservice-clients")
+    assert {each["port"] for each in rule["ports"]} == ports
+    pod, container = the_pod(made)
+    [volume] = [each for each in pod["spec"]["volumes"] if "secret" in each]
+    [mount] = [each for each in container["volumeMounts"] if each["name"] == volume["name"]]
+    [item] = volume["secret"]["items"]
+    assert (volume["secret"]["secretName"], item["key"]) == ("cache", "redis-password")
+    assert variables(made)["CACHESERVICE_REDIS_PASSWORD_FILE"] == f"{mount['mountPath']}/{item['path']}"
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["redis.enabled=false", "tls.enabled=true", "networkPolicy.enabled=false", "service.type=NodePort"],
+)
+def test_a_password_that_would_not_protect_the_entries_is_refused(tool: Tool, value: str) -> None:
+    assert "redis.passwordSecret" in refusal(tool, "--set", f"{PASSWORD},{value}")

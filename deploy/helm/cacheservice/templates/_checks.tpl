@@ -6,6 +6,22 @@
 {{- include "cacheservice.checkPersistence" . -}}
 {{- include "cacheservice.checkRegions" .Values -}}
 {{- include "cacheservice.checkMetrics" .Values.metrics -}}
+{{- include "cacheservice.checkPassword" .Values -}}
+{{- end -}}
+
+{{- define "cacheservice.checkPassword" -}}
+{{- if ((.redis).passwordSecret).name -}}
+  {{- $open := "the gRPC port gives full access without the password. If something else protects it, set redis.openGrpc=true" -}}
+  {{- if not .redis.enabled -}}
+    {{- fail "redis.passwordSecret needs redis.enabled=true: it protects no other port" -}}
+  {{- else if .tls.enabled -}}
+    {{- fail "redis.passwordSecret is for releases without TLS. With tls.enabled, the tokens of tls.accessSecret are the passwords" -}}
+  {{- else if and (not .redis.openGrpc) (not .networkPolicy.enabled) -}}
+    {{- fail (printf "redis.passwordSecret: with networkPolicy.enabled=false, %s" $open) -}}
+  {{- else if and (not .redis.openGrpc) (ne .service.type "ClusterIP") -}}
+    {{- fail (printf "redis.passwordSecret: on a Service of type %s, %s" .service.type $open) -}}
+  {{- end -}}
+{{- end -}}
 {{- end -}}
 
 {{- define "cacheservice.checkPersistence" -}}

@@ -52,7 +52,9 @@ spec:
     - from:
         {{- toYaml . | nindent 8 }}
       ports:
+        {{- if or (not (($.Values.redis).passwordSecret).name) ($.Values.redis).openGrpc }}
         - {port: 7700, protocol: TCP}
+        {{- end }}
         {{- if ($.Values.redis).enabled }}
         - {port: 6379, protocol: TCP}
         {{- end }}

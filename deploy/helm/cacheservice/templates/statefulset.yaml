@@ -126,6 +126,10 @@ spec:
             - name: CACHESERVICE_REDIS_LISTEN
               value: "[::]:6379"
             {{- end }}
+            {{- if (($.Values.redis).passwordSecret).name }}
+            - name: CACHESERVICE_REDIS_PASSWORD_FILE
+              value: /redis/password
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -162,6 +166,11 @@ spec:
           volumeMounts:
             - name: tmp
               mountPath: /tmp
+            {{- if (($.Values.redis).passwordSecret).name }}
+            - name: redis-password
+              mountPath: /redis
+              readOnly: true
+            {{- end }}
             {{- if .Values.persistence.enabled }}
             - name: data
               mountPath: /data
@@ -188,6 +197,15 @@ spec:
         - name: tmp
           emptyDir:
             sizeLimit: 64Mi
+        {{- with (($.Values.redis).passwordSecret).name }}
+        - name: redis-password
+          secret:
+            secretName: {{ quote . }}
+            items:
+              - key: {{ $.Values.redis.passwordSecret.key | default "password" | quote }}
+                path: password
+            defaultMode: 0440
+        {{- end }}
         {{- if .Values.tls.enabled }}
         {{- include "cacheservice.tlsVolume" . | nindent 8 }}
         {{- if include "cacheservice.accessSecret" . }}
