@@ -65,9 +65,9 @@ MAX_JOURNAL_SNAPSHOT_SECONDS = 600
 """Maximum of snapshot_seconds with a journal: the time for which nodes remember deletions."""
 ENTRY_SLACK = 64 * KiB
 """Bytes that the key, the tags and the framing may add to a value in one message."""
-PEER_SLACK = 8 * MiB
+PEER_SLACK = 4 * MiB
 """Bytes that a message between nodes may have above max_message_bytes: for the framing of 10,000 entries, or
-for the longest keys and tags of the 1,000 rows that are combined with a request."""
+for 1,000 rows that are combined with a request, which have up to 1 MiB and the longest keys."""
 INSTEAD_OF_HOST = (
     "use --listen HOST:PORT (CACHESERVICE_LISTEN, listen) for the address to serve on, or --failure-domain "
     "(CACHESERVICE_FAILURE_DOMAIN, failure_domain) for the name of the machine that nodes share"

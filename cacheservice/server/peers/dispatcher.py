@@ -144,7 +144,7 @@ class ForwardRequest(_ClientRequest):
         size = 0
         for row in operations:
             if isinstance(row, Set):
-                size += len(row.value)
+                size += len(row.key) + len(row.value)
             elif isinstance(row, (ReadCollection, WriteCollection)):
                 sent = row.request
                 size += len(sent.key) + len(sent.value) if isinstance(sent, FlatRequest) else sent.ByteSize()
@@ -313,7 +313,7 @@ class Dispatcher:
 def _bytes_in(changes: Sequence[Change]) -> int:
     size = 0
     for change in changes:
-        size += change.size + len(change.completions)
+        size += len(change.key) + change.size + len(change.completions)
         if change.patch is not None:
             size += change.patch.size
     return size

@@ -30,7 +30,7 @@ def test_patterns(pattern: bytes, prefix: bytes, matching: list[bytes], others: 
 
 
 def test_a_long_pattern_is_refused() -> None:
-    with pytest.raises(InvalidArgument, match="at most 2048 bytes"):
+    with pytest.raises(InvalidArgument, match="at most 6144 bytes"):
         Glob(b"a" * (MAX_PATTERN_BYTES + 1))
 
 

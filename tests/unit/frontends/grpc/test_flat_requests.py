@@ -116,7 +116,7 @@ IN_THE_FORM_OF_BATCHES = [
     hash_get("a"),
 ]
 ERRORS = [
-    *(step(kind, key) for kind in range(flat.GET, flat.KEY_RPC) for key in ("", "\N{EURO SIGN}" * 342)),
+    *(step(kind, key) for kind in range(flat.GET, flat.KEY_RPC) for key in ("", "\N{EURO SIGN}" * 1_025)),
     *(step(kind, ttl_ms=TOO_LONG_MS) for kind in (flat.SET, flat.SET_IF_ABSENT, flat.TOUCH, flat.INCREMENT)),
     *(step(kind, first=TOO_LONG_MS) for kind in (flat.SET, flat.SET_IF_ABSENT)),
     *(step(kind, value=bytes(MAX_VALUE_BYTES + 1)) for kind in (flat.SET, flat.SET_IF_ABSENT)),
