@@ -20,7 +20,7 @@ _AS_IN_REDIS: Final = re.compile(
     r"|ERR ("
     r"[Ss]yntax error|[Ww]rong number of arg|no such key|invalid |Invalid |Unrecognized option"
     r"|Unsupported option|Unknown client type|Protocol version|Protocol error: (?!invalid \w*bulk length)"
-    r"|(hash |weight )?value is (not|NaN)|value is out of range(?!, count must)|(DB )?index (is )?out of range"
+    r"|(hash |weight )?value is (not|NaN)|value is out of range(?!, count must)|(DB )?index (is )?out of"
     r"|(bit offset|bit|offset|timeout) is (not|out of range|negative)|min or max|resulting score"
     r"|(increment|decrement)[\w ]* would|[\w ]+ can't be (negative|zero|greater)|num\w+ should|count should"
     r"|at least 1 input key|source and destination|.* (are not compatible|option can only be used in)"
@@ -61,11 +61,11 @@ _REASONS: Final = [
 """Each reason, the errors that have it, and the remedy. The first match applies, or else "limit"."""
 
 _MISSING_COMMANDS: Final = frozenset(
-    """acl bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin debug delex digest
-    fcall fcall_ro function geoadd geodist geohash geopos georadius georadiusbymember geosearch geosearchstore
-    lastsave lcs migrate monitor move object pfadd pfcount pfmerge psync replconf replicaof save shutdown
-    slaveof sort sort_ro spublish ssubscribe sunsubscribe swapdb sync wait waitaof xack xadd xautoclaim xclaim
-    xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim
+    """acl bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin debug delex
+    digest fcall fcall_ro function geoadd geodist geohash geopos georadius georadiusbymember geosearch
+    geosearchstore lastsave lcs migrate monitor move object pfadd pfcount pfmerge psync replconf replicaof
+    save shutdown slaveof sort sort_ro spublish ssubscribe sunsubscribe swapdb sync wait waitaof xack xadd
+    xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim
     client|kill client|no-evict client|no-touch client|pause client|reply client|unblock client|unpause
     command|getkeys config|resetstat config|rewrite config|set memory|doctor memory|purge memory|stats
     pubsub|shardchannels pubsub|shardnumsub script|debug slowlog|reset""".split()  # noqa: SIM905

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 from redis.asyncio import Redis
 
 from cacheservice.server.config import Settings
-from tests.unit.frontends.resp.clients import redis_cluster
+from tests.unit.frontends.resp.clients import Command, redis_cluster
 
 
 @pytest.fixture
@@ -21,7 +22,7 @@ def file(tmp_path: Path) -> Path:
 async def test_nothing_runs_without_the_password(file: Path) -> None:
     async with redis_cluster(redis_password_file=file) as cluster:
         redis = await cluster.connect()
-        attempts = (
+        attempts: tuple[Command, ...] = (
             "SET a 1",
             "INFO",
             "HELLO 3",
@@ -42,11 +43,11 @@ async def test_a_removed_password_ends_its_connections_but_an_empty_file_opens_n
     async with redis_cluster(redis_password_file=file) as cluster:
         old, new = await cluster.connect(), await cluster.connect()
         assert [await old("AUTH old"), await new(["AUTH", "néw one"])] == [b"OK", b"OK"]
-        file.write_bytes("néw one".encode())
+        await asyncio.to_thread(file.write_bytes, "néw one".encode())
         assert await old.until_closed() == []
         passwords = cluster.servers["n1"]._redis.port.passwords
         assert passwords is not None
-        file.write_bytes(b"\n")
+        await asyncio.to_thread(file.write_bytes, b"\n")
         passwords.reload_if_changed()
         assert await new("PING") == b"PONG"
         assert "NOAUTH" in await (await cluster.connect())("PING")

@@ -12,7 +12,7 @@ from cacheservice.node.collections.large import too_much_to_read
 from cacheservice.resp.database import error_reply
 from cacheservice.resp.refusals import refusal_of
 from cacheservice.v1.admin_pb2 import StatsResponse
-from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.frontends.resp.clients import Command, RedisClient, RedisCluster, redis_cluster
 from tests.unit.server.telemetry.fetching import fetch
 
 
@@ -79,7 +79,8 @@ async def test_the_operator_learns_the_remedy_but_no_keys(
 ) -> None:
     async with redis_cluster(http_listen="127.0.0.1:0") as cluster:
         redis, server = await cluster.connect(), cluster.servers["n1"]
-        await redis.pipeline(*[["SINTER", "it's secret", "secret\"'s secret"]] * 2, "SECRET secret")
+        across: Command = ["SINTER", "it's secret", "secret\"'s secret"]
+        await redis.pipeline(across, across, "SECRET secret")
         metrics, report = [(await fetch(server.http_port, path)).text for path in ("/metrics", "/cluster")]
         _print_refusals([StatsResponse(redis_refusals=server._telemetry.redis.refusals.latest_first())])
     assert 'refused_total{cacheservice_operation="sinter",cacheservice_reason="cross_slot"} 2' in metrics
