@@ -272,12 +272,17 @@ class StatsRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    ONLY_DATABASES_FIELD_NUMBER: _builtins.int
+    only_databases: _builtins.bool
+    """Asks for `databases` instead of all other statistics."""
     def __init__(
         self,
+        *,
+        only_databases: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_databases", b"only_databases"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -325,6 +330,8 @@ class StatsResponse(_message.Message):
     FLUSHES_FIELD_NUMBER: _builtins.int
     FLUSH_REMAINING_SECONDS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
+    DATABASES_FIELD_NUMBER: _builtins.int
+    REDIS_REFUSALS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     uptime_seconds: _builtins.float
@@ -414,6 +421,14 @@ class StatsResponse(_message.Message):
     def regions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RegionStats]:
         """Replication between this node and each other region."""
 
+    @_builtins.property
+    def databases(self) -> _containers.RepeatedCompositeFieldContainer[Global___RedisDatabase]:
+        """The Redis databases that have keys whose primary is this node. Only with `only_databases`."""
+
+    @_builtins.property
+    def redis_refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___RedisRefusal]:
+        """The commands that this node has refused since its start although Redis would accept them, the latest first."""
+
     def __init__(
         self,
         *,
@@ -453,14 +468,88 @@ class StatsResponse(_message.Message):
         flushes: _builtins.int = ...,
         flush_remaining_seconds: _builtins.float = ...,
         ring_epoch: _builtins.int = ...,
+        databases: _abc.Iterable[Global___RedisDatabase] | None = ...,
+        redis_refusals: _abc.Iterable[Global___RedisRefusal] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "parts", b"parts", "policy", b"policy", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatsResponse: _TypeAlias = StatsResponse  # noqa: Y015
+
+@_typing.final
+class RedisRefusal(_message.Message):
+    """The refusals of one Redis command for one reason."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMAND_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    SECONDS_AGO_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    command: _builtins.str
+    """The command in lower case, such as "xadd" or "config|set"; "other" if its name is not known."""
+    reason: _builtins.str
+    """Such as "unknown_command" or "cross_slot"; docs/guides/redis-protocol.md has the list."""
+    count: _builtins.int
+    """How often it was refused."""
+    seconds_ago: _builtins.float
+    """Time since the latest refusal."""
+    advice: _builtins.str
+    """The first error without its keys, and the setting or change that mends it."""
+    def __init__(
+        self,
+        *,
+        command: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        count: _builtins.int = ...,
+        seconds_ago: _builtins.float = ...,
+        advice: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "command", b"command", "count", b"count", "reason", b"reason", "seconds_ago", b"seconds_ago"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedisRefusal: _TypeAlias = RedisRefusal  # noqa: Y015
+
+@_typing.final
+class RedisDatabase(_message.Message):
+    """The keys of a Redis database. A node with many entries counts them rarely, so the numbers can be minutes old."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    EXPIRING_KEYS_FIELD_NUMBER: _builtins.int
+    TTL_SECONDS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The number by which clients select it."""
+    keys: _builtins.int
+    """Keys that have not expired."""
+    expiring_keys: _builtins.int
+    """Those of them with a time to live."""
+    ttl_seconds: _builtins.float
+    """The sum of their remaining times to live."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        keys: _builtins.int = ...,
+        expiring_keys: _builtins.int = ...,
+        ttl_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expiring_keys", b"expiring_keys", "keys", b"keys", "number", b"number", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RedisDatabase: _TypeAlias = RedisDatabase  # noqa: Y015
 
 @_typing.final
 class RegionStats(_message.Message):

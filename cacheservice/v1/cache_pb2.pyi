@@ -5,7 +5,7 @@ The cache as applications see it. Any node serves any key: a node that does not 
 forwards the call to the node that does.
 
 Conventions that hold for every rpc of this file:
-  - Keys are UTF-8 text of 1 to 1,024 bytes. The namespace of a key is the text before its first
+  - Keys are UTF-8 text of 1 to 3,072 bytes. The namespace of a key is the text before its first
     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
   - Values are 0 to 8 MiB (setting max_value_bytes).
   - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
@@ -441,7 +441,7 @@ class GetRequest(_message.Message):
     KNOWN_VERSION_FIELD_NUMBER: _builtins.int
     READ_PREFERENCE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     known_version: _builtins.int
     """The version that the caller already holds. When the entry still has it the response is a HIT
     without the value. 0 or absent: always send the value.
@@ -599,7 +599,7 @@ class SetRequest(_message.Message):
     EXACT_TTL_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     value: _builtins.bytes
     """The value, 0 bytes to max_value_bytes."""
     ttl_seconds: _builtins.float
@@ -734,7 +734,7 @@ class ReleaseLeaseRequest(_message.Message):
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
     """The lease's token."""
     error: _builtins.str
@@ -800,7 +800,7 @@ class HeldLease(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
     """The lease's token."""
     def __init__(
@@ -879,7 +879,7 @@ class DeleteRequest(_message.Message):
     IF_VERSION_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     if_version: _builtins.int
     """Remove only the entry with this version. Absent: whatever is there. Not 0."""
     @_builtins.property
@@ -945,7 +945,7 @@ class TouchRequest(_message.Message):
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     ttl_seconds: _builtins.float
     """Seconds from now; bounds and meaning of 0 as in SetRequest."""
     @_builtins.property
@@ -1012,7 +1012,7 @@ class IncrementRequest(_message.Message):
     IF_PRESENT_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     delta: _builtins.int
     """The amount to add; may be negative. 0 reads the counter, and creates it when absent."""
     initial: _builtins.int
@@ -1099,7 +1099,7 @@ class RateLimitRequest(_message.Message):
     COST_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     limit: _builtins.int
     """Tokens per period, at least 1."""
     period_seconds: _builtins.float
@@ -1723,7 +1723,7 @@ class FlatRequest(_message.Message):
     third: _builtins.int
     """See FlatKind."""
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     value: _builtins.bytes
     """See FlatKind."""
     def __init__(
@@ -2447,7 +2447,7 @@ class WatchRequest(_message.Message):
     """
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Key prefixes of 1 to 1,024 bytes, at most 100; none means every key. Invalidations by tag are sent
+        """Key prefixes of 1 to 3,072 bytes, at most 100; none means every key. Invalidations by tag are sent
         whatever the prefixes.
         """
 
@@ -2716,7 +2716,7 @@ class InvalidatePrefixRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     OVER_SECONDS_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
-    """The prefix, 1 to 1,024 bytes. To remove everything, use AdminService.Flush."""
+    """The prefix, 1 to 3,072 bytes. To remove everything, use AdminService.Flush."""
     over_seconds: _builtins.float
     """As InvalidateTagRequest.over_seconds."""
     def __init__(

@@ -4,7 +4,7 @@ isort:skip_file
 Topics: messages that reach everybody who has subscribed at the time, on whichever node. They are not kept.
 
 Conventions that hold for both rpcs:
-  - Names of topics are like keys: UTF-8 text of 1 to 1,024 bytes, and the text before the first ":" is the
+  - Names of topics are like keys: UTF-8 text of 1 to 3,072 bytes, and the text before the first ":" is the
     namespace. Whoever may write a key of this name may publish, and whoever may read it may subscribe. Topics
     and keys are otherwise apart: a topic and a key may have one name. A topic need not be created.
   - A message reaches a subscriber once or not at all. If it does not, the subscriber receives a gap.
@@ -35,7 +35,7 @@ class PublishRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
-    """The topic, 1 to 1,024 bytes."""
+    """The topic, 1 to 3,072 bytes."""
     value: _builtins.bytes
     """The message, 0 bytes to 1 MiB."""
     def __init__(
@@ -117,7 +117,7 @@ class SubscribeRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     SEEN_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
-    """The topic, 1 to 1,024 bytes."""
+    """The topic, 1 to 3,072 bytes."""
     @_builtins.property
     def seen(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicPosition]:
         """To resume a subscription: the last position received in each epoch, oldest first, at most 100. If messages were

@@ -2,7 +2,7 @@
 // forwards the call to the node that does.
 //
 // Conventions that hold for every rpc of this file:
-//   - Keys are UTF-8 text of 1 to 1,024 bytes. The namespace of a key is the text before its first
+//   - Keys are UTF-8 text of 1 to 3,072 bytes. The namespace of a key is the text before its first
 //     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
 //   - Values are 0 to 8 MiB (setting max_value_bytes).
 //   - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says

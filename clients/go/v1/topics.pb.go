@@ -1,7 +1,7 @@
 // Topics: messages that reach everybody who has subscribed at the time, on whichever node. They are not kept.
 //
 // Conventions that hold for both rpcs:
-//   - Names of topics are like keys: UTF-8 text of 1 to 1,024 bytes, and the text before the first ":" is the
+//   - Names of topics are like keys: UTF-8 text of 1 to 3,072 bytes, and the text before the first ":" is the
 //     namespace. Whoever may write a key of this name may publish, and whoever may read it may subscribe. Topics
 //     and keys are otherwise apart: a topic and a key may have one name. A topic need not be created.
 //   - A message reaches a subscriber once or not at all. If it does not, the subscriber receives a gap.
@@ -33,7 +33,7 @@ const (
 // One message.
 type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, 1 to 1,024 bytes.
+	// The topic, 1 to 3,072 bytes.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The message, 0 bytes to 1 MiB.
 	Value         []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
@@ -200,7 +200,7 @@ func (x *TopicPosition) GetSequence() uint64 {
 // Subscribes to one topic.
 type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic, 1 to 1,024 bytes.
+	// The topic, 1 to 3,072 bytes.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// To resume a subscription: the last position received in each epoch, oldest first, at most 100. If messages were
 	// lost since, the first response is a gap. No message is delivered twice.

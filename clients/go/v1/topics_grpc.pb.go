@@ -1,7 +1,7 @@
 // Topics: messages that reach everybody who has subscribed at the time, on whichever node. They are not kept.
 //
 // Conventions that hold for both rpcs:
-//   - Names of topics are like keys: UTF-8 text of 1 to 1,024 bytes, and the text before the first ":" is the
+//   - Names of topics are like keys: UTF-8 text of 1 to 3,072 bytes, and the text before the first ":" is the
 //     namespace. Whoever may write a key of this name may publish, and whoever may read it may subscribe. Topics
 //     and keys are otherwise apart: a topic and a key may have one name. A topic need not be created.
 //   - A message reaches a subscriber once or not at all. If it does not, the subscriber receives a gap.
