@@ -135,6 +135,7 @@ nav:
       - Regions: design/regions.md
       - Membership: design/membership.md
       - Storage engine: design/storage.md
+      - Large collections: design/collections.md
       - Transports: design/transports.md
       - design/batching.md
       - Client core and drivers: design/client-core.md

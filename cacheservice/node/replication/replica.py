@@ -19,7 +19,7 @@ from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import source_version_of
 
-LARGEST_OVERHEAD = 2_048
+LARGEST_OVERHEAD = 4_096
 """Upper estimate for an entry's key, tags and bookkeeping, in bytes; most take much less.
 
 A batch with this much free space per entry is accepted without checking each entry.

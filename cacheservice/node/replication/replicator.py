@@ -416,7 +416,7 @@ class Replicator:
 
         A state that does not fit is sent as a CHECK. If the replica lacks it, the next message carries it.
         """
-        room = self._shard.max_response_bytes - sum([len(key) for key in keys])
+        room = self._shard.max_response_bytes - sum([len(key.encode()) for key in keys])
         states: list[Change] = []
         for key in keys:
             state = merging.confirmation(self._shard, key)

@@ -17,7 +17,7 @@ class Schedule:
         self.rounds = [first]
         self.is_reordered = False
         """Whether a value would follow a later change of its key. Such a schedule must not be used."""
-        self._sizes = [len(change.key) + (change.delta or change).size for change in changes]
+        self._sizes = [len(change.key.encode()) + (change.delta or change).size for change in changes]
         self._changes = changes
         self._max_bytes = max_bytes
         self._bytes = {(0, node_id): self._size(rows) for node_id, rows in first.items()}

@@ -433,6 +433,18 @@ class NodeMetrics:
             "Keys whose latest state a replica may have missed, and has yet to receive.",
             len(replicator.hints),
         )
+        series.counter(
+            "cacheservice.collection.copies",
+            "{collection}",
+            "Large collections that were sent to another node as a whole.",
+            replicator.copies.completed,
+        )
+        series.gauge(
+            "cacheservice.collection.staged",
+            "By",
+            "Memory of large collections that are arriving in parts.",
+            self._node.shard.staging.bytes,
+        )
         series.gauge(
             "cacheservice.flush.active",
             "{flush}",
