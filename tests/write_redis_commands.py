@@ -19,6 +19,7 @@ SECTIONS = {
     "lists": "Lists",
     "sets": "Sets",
     "sorted_sets": "Sorted sets",
+    "blocking": "Blocking pops",
     "transactions": "Transactions",
     "scripts": "Scripts",
     "pubsub": "Pub/sub",

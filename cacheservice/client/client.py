@@ -38,6 +38,7 @@ from cacheservice.client.collections.list import Pops, ValueList
 from cacheservice.client.collections.loading import CollectionBackend
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
+from cacheservice.client.collections.waiting import wait_for_turn
 from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, OUTCOMES, Commands, ReadPreference, parts
 from cacheservice.client.export import ALL_KEYS, Export, Partition, export_request
 from cacheservice.client.host import Host, Pop
@@ -906,6 +907,9 @@ class ClientHost(Host[Value]):
             with client._cancellable:
                 await client._pops.track(pop, response)
             return response.result()
+
+    async def wait_for_turn(self, key: str, began: float, until: float) -> bool:
+        return await wait_for_turn(self._client._call_primary, key, began, until)
 
     async def undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         self._client._loading()  # Binds the client to the running event loop.

@@ -61,6 +61,12 @@ class CollectionHost(Protocol[Value]):
     async def pop(self, pop: Pop) -> Any:
         """Sends the request of a list pop, so that it can be undone. Returns the response."""
 
+    async def wait_for_turn(self, key: str, began: float, until: float) -> bool:
+        """Waits until it is this caller's turn to pop from a list; returns False if `until` comes first.
+
+        The times are those of `time.monotonic`. `began` decides the caller's place among the waiters.
+        """
+
     async def undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         """Pushes popped elements back onto their list; in the background, unless `wait` is true."""
 

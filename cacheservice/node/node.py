@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
+from cacheservice.node.blocking.waiters import Waiters
 from cacheservice.node.cluster.agreement import READ_LEASE_MS, Agreement, VoteStorage
 from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED, Configuration, Progress
 from cacheservice.node.cluster.ownership import Ownership
@@ -165,6 +166,7 @@ class Node:
         )
         self.coordinator = Coordinator(shard, ownership, self.router, transport, self.primary, self.forwarder)
         self.lease_waits = self.forwarder.lease_waits
+        self.waiters = Waiters(shard, ownership, transport, self.coordinator.spawn, process)
         self._observer = ClusterObserver()
         self.regions: Regions | None = None
         if config.regions is not None and config.regions.peers:
@@ -362,6 +364,7 @@ class Node:
         self.replica.term_began(is_new_handoff)
         self.handoff.term_began(before)
         self._spare_replicas.term_began(is_moving=ownership.configuration.is_moving)
+        self.waiters.term_began()
         self._term_began.set()
         self._on_progress()
         self.on_term()

@@ -38,7 +38,7 @@ def _push(db: Database, name: bytes, left: bool, elements: list[bytes]) -> int:
     return found.size + len(elements)
 
 
-def _pop(db: Database, name: bytes, left: bool, count: int) -> list[bytes]:
+def take(db: Database, name: bytes, left: bool, count: int) -> list[bytes]:
     found = _open(db, name)
     edit, elements = found.pop_front(count) if left else found.pop_back(count)
     db.edit(name, edit)
@@ -71,7 +71,7 @@ def pop(db: Database, args: list[bytes]) -> Reply:
         start, stop = (0, min(count, found.size)) if left else (max(0, found.size - count), found.size)
         db.edit(args[1], found.splice([(start, stop, 0)], []))
         return copied_rows(db, stored, ELEMENTS, start, stop, not left)
-    elements = _pop(db, args[1], left, count)
+    elements = take(db, args[1], left, count)
     return elements if args[2:] else elements[0]
 
 
@@ -80,7 +80,7 @@ def lmpop(db: Database, args: list[bytes]) -> Reply:
     left, count = multi_pop_options(args, b"left", b"right")
     for name in counted_keys(args):
         if db.kind(name):
-            return [name, _pop(db, name, left, count)]
+            return [name, take(db, name, left, count)]
     return NULL_ARRAY
 
 
@@ -93,7 +93,7 @@ def lmove(db: Database, args: list[bytes]) -> Reply:
         return None
     if args[1] == args[2] and source.size == 1:
         return source.elements()[0]  # An emptied list would lose its time to live.
-    elements = _pop(db, args[1], from_left, 1)
+    elements = take(db, args[1], from_left, 1)
     _push(db, args[2], to_left, elements)
     return elements[0]
 

@@ -50,7 +50,7 @@ def _open(db: Database, name: bytes) -> SortedSetView:
     return db.collection(name).as_sorted_set()
 
 
-def _score(arg: bytes, error: str = "ERR value is not a valid float") -> float:
+def parse_score(arg: bytes, error: str = "ERR value is not a valid float") -> float:
     """Parses a double. Refuses NaN, and digits that overflow or underflow."""
     parts = _SCORE.fullmatch(arg)
     if parts is None:
@@ -80,7 +80,7 @@ def zadd(db: Database, args: list[bytes]) -> Reply:
     _check_add(flags, pairs)
     if b"incr" in flags:
         db.check_counter(args[1])
-    scores = [_score(score) for score in pairs[::2]]
+    scores = [parse_score(score) for score in pairs[::2]]
     found, members = _open(db, args[1]), [storable(member) for member in pairs[1::2]]
     done = db.first_slice(args[1], len(members))
     del members[done:], scores[done:]
@@ -183,7 +183,7 @@ def zrandmember(db: Database, args: list[bytes]) -> Reply:
     return flat[0] if flat else None
 
 
-def _pop(db: Database, name: bytes, lowest: bool, count: int) -> list[Reply]:
+def take(db: Database, name: bytes, lowest: bool, count: int) -> list[Reply]:
     found = _open(db, name)
     db.edit(name, found.remove_ranks(0, count, descending=not lowest)[0])
     return _flat(found.by_rank(0, count, descending=not lowest))
@@ -202,7 +202,7 @@ def zpop(db: Database, args: list[bytes]) -> Reply:
         if stored.large is not None:
             start = 0 if lowest else size - count
             check_rows(db, stored, MEMBERS_AND_SCORES, start, start + count)
-    flat = _pop(db, args[1], lowest, db.first_slice(args[1], count))
+    flat = take(db, args[1], lowest, db.first_slice(args[1], count))
     return Pairs(flat) if args[2:] else flat
 
 
@@ -210,7 +210,7 @@ def zpop(db: Database, args: list[bytes]) -> Reply:
 def zmpop(db: Database, args: list[bytes]) -> Reply:
     lowest, count = multi_pop_options(args, b"min", b"max")
     for name in counted_keys(args):
-        if flat := _pop(db, name, lowest, count):
+        if flat := take(db, name, lowest, count):
             return [name, [flat[at : at + 2] for at in range(0, len(flat), 2)]]
     return NULL_ARRAY
 
@@ -354,7 +354,9 @@ def _combined(db: Database, name: bytes, args: list[bytes]) -> tuple[dict[bytes,
         option = args[at].lower()
         at += 1
         if option == b"weights" and not is_difference and at + len(inputs) <= len(args):
-            weights = [_score(arg, "ERR weight value is not a float") for arg in args[at : at + len(inputs)]]
+            weights = [
+                parse_score(arg, "ERR weight value is not a float") for arg in args[at : at + len(inputs)]
+            ]
             at += len(inputs)
         elif (
             option == b"aggregate"

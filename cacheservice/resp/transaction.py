@@ -12,12 +12,12 @@ from cacheservice.node.counters import format_integer
 from cacheservice.node.operations import Reach, Transaction
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.keyspace import Keyspace
-from cacheservice.resp import bitmaps, hashes, keys, lists, scripting, sets, sorted_sets, strings
+from cacheservice.resp import bitmaps, blocking, hashes, keys, lists, scripting, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, cross_slot, key_of, prefix_of, sought_key
 from cacheservice.resp.protocol import Error, encode
 from cacheservice.resp.table import lookup, names_in
 
-COMMAND_MODULES: Final = [strings, bitmaps, keys, hashes, lists, sets, sorted_sets, scripting]
+COMMAND_MODULES: Final = [strings, bitmaps, keys, hashes, lists, sets, sorted_sets, blocking, scripting]
 """Importing these modules fills the table of commands."""
 MAX_TOTAL_ARGUMENTS: Final = 250_000
 DELETIONS: Final = ("del", "unlink")

@@ -383,6 +383,7 @@ class NodeServer:
             await self._redis.stop(_FINISH_SECONDS)
             self._watches.close()
             self._pubsub.close()
+            self._node.waiters.close()
             self._cluster.close()
             self._peer.close()
             await self._server.stop(_FINISH_SECONDS)

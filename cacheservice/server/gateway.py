@@ -14,6 +14,7 @@ from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 
 from cacheservice.errors import NotReady
+from cacheservice.node.blocking.waiters import Waiter
 from cacheservice.node.budgets import UNRESTRICTED, BudgetedTable, Budgets, text_bytes
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.coordinator import Coordinator
@@ -81,6 +82,7 @@ __all__ = [
     "Set",
     "Transaction",
     "TransactionResult",
+    "Waiter",
     "Writes",
     "resolve",
     "text_bytes",
@@ -287,6 +289,29 @@ class Gateway:
             rows, request_ids = without_rows(rows, denied), without_rows(list(request_ids), denied)
         writes = self._in_flight(caller, self._coordinator.set_many(rows, timeout, request_ids, attempt_ms))
         return then(writes, partial(_with_denied, denied)) if denied else writes
+
+    def waiting(
+        self,
+        caller: Caller,
+        keys: list[str],
+        kind: str,
+        timeout_ms: int | None,
+        waited_ms: int = 0,
+        is_advisory: bool = False,
+    ) -> AbstractContextManager[Waiter]:
+        """Lets the caller wait for an element; see `Waiters.waiting`. Raises PermissionDenied.
+
+        The wait does not count towards `max_in_flight`, but the pops that follow it do.
+        """
+        self._admission.check_open()
+        if self._has_rules and (denied := self._access.denied_keys(caller, keys, reads=True, writes=True)):
+            raise denied[min(denied)]
+        account = self._account(caller)
+        return self._node.waiters.waiting(keys, kind, timeout_ms, account, waited_ms, is_advisory)
+
+    def blocked_callers(self) -> int:
+        """Returns the number of callers that wait for an element at this node."""
+        return len(self._node.waiters.blocked)
 
     def scan(
         self, caller: Caller, request: ScanRequest, timeout_ms: int | None, cursor: int | None = None

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from cacheservice.node.cluster.configuration import Message, Status
-from cacheservice.node.cluster.transport import OfferKind
+from cacheservice.node.cluster.transport import OfferKind, Ticket
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Operation, Result, contents_in
@@ -174,6 +174,29 @@ class DirectTransport:
             node_id,
             timeout_ms,
             lambda node: node.accept_offers(as_sent(changes), kind=kind, timeout_ms=timeout_ms),
+        )
+
+    async def enqueue(
+        self,
+        node_id: str,
+        session: int,
+        tickets: Sequence[Ticket],
+        left: Sequence[int],
+        *,
+        is_new: bool,
+        timeout_ms: int,
+    ) -> list[int] | None:
+        self._record("enqueue", node_id, tickets)
+        return await self._ask(
+            node_id,
+            timeout_ms,
+            lambda node: node.waiters.lines.enqueue(self.node_id, session, tickets, left, is_new=is_new),
+        )
+
+    async def wake(self, node_id: str, session: int, numbers: Sequence[int], *, timeout_ms: int) -> bool:
+        self._record("wake", node_id, numbers)
+        return await self._ask(
+            node_id, timeout_ms, lambda node: node.waiters.wake(self.node_id, session, numbers)
         )
 
     async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:

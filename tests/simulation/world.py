@@ -196,6 +196,7 @@ class SimNode(DirectTransport):
     def replicate(
         self, node_id: str, changes: Sequence[Change], *, term: int, timeout_ms: int
     ) -> Coroutine[Any, Any, list[int]]:
+        self._record("replicate", node_id, changes)
         lane = self.lane(node_id, changes)
         number = next(lane.numbers)
 

@@ -6,6 +6,8 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
+from math import inf
+from time import monotonic
 from typing import Any, Final, Unpack
 
 from cacheservice.client.batching.callers import Future
@@ -22,9 +24,21 @@ from cacheservice.client.collections.collection import (
     state_of,
 )
 from cacheservice.client.host import Pop
-from cacheservice.client.values.arguments import check_iterable, checked_int32, checked_uint32
+from cacheservice.client.values.arguments import (
+    Duration,
+    check_iterable,
+    checked_int32,
+    checked_seconds,
+    checked_uint32,
+)
 from cacheservice.client.values.codecs import Value
-from cacheservice.errors import CacheServiceError, OutcomeUnknown, UndecodableValue, format_key
+from cacheservice.errors import (
+    CacheServiceError,
+    InvalidArgument,
+    OutcomeUnknown,
+    UndecodableValue,
+    format_key,
+)
 from cacheservice.v1 import collections_pb2 as pb
 
 _BEYOND_THE_END: Final = 2**31 - 1
@@ -75,24 +89,47 @@ class ValueList(Collection[Value]):
         return CollectionWrite(*state_of(await self._write(request, options)))
 
     async def pop(
-        self, count: int = 1, *, at_front: bool = False, **options: Unpack[WriteOptions]
+        self,
+        count: int = 1,
+        *,
+        at_front: bool = False,
+        timeout: Duration = 0,
+        **options: Unpack[WriteOptions],
     ) -> Popped[Value]:
         """Removes up to `count` elements from the end, or `at_front`, and returns them.
 
         It takes at most 1 MiB, or one larger element. The result's `size` tells whether any are left.
+        If the list is empty, waits up to `timeout` seconds for an element; with None, without limit. Waiters
+        are served in the order in which they came. Conditions are checked when there is an element.
 
         If the call is cancelled or interrupted, the elements are pushed back to where they were, before
         any later write of this client.
 
         Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
-        no node could tell the result within the timeout, or an earlier call had the same `request_id`.
+        no node could tell the result in time, or an earlier call had the same `request_id`.
         """
         request = pb.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
         )
         if options:
             apply_write_options(request.terms, **options)
+        seconds = inf if timeout is None else checked_seconds("timeout", timeout)
+        if not seconds >= 0:
+            raise InvalidArgument.of("timeout", "0 or more seconds, or None", f"{seconds:g}")
+        if seconds == 0:
+            return await self._pop(request)
+        began = monotonic()
+        until = began + seconds
+        is_due = bool(request.terms.request_id)  # A duplicate need not wait for its error.
+        while is_due or await self._client.wait_for_turn(self.key, began, until):
+            popped = await self._pop(request)
+            if popped or not popped.done or (monotonic() >= until and not is_due):
+                return popped
+            is_due = False
+        return Popped(True, 0, 0, 0, [])
+
+    async def _pop(self, request: pb.ListPopRequest) -> Popped[Value]:
         pop = Pop(request)
         try:
             response = await self._client.pop(pop)

@@ -642,6 +642,11 @@ class SyncClientHost(SyncCollectionHost[Value]):
     def pop(self, pop: Pop) -> Any:
         return self._client._with_host(lambda host: host.pop(pop))
 
+    def wait_for_turn(self, key: str, began: float, until: float) -> bool:
+        return self._client._run(
+            lambda cache: ClientHost(cache).wait_for_turn(key, began, until), is_wait=True
+        )
+
     def undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         pop.is_undone = True
         if isinstance(pop.response, Call):

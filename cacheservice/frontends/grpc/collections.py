@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from cacheservice.frontends.grpc.blocking import blocking_pop
 from cacheservice.frontends.grpc.unary import execute_one
 from cacheservice.limits import MAX_POP_BYTES
 from cacheservice.rpc.server import Context
@@ -27,6 +28,8 @@ class CollectionServicer:
     SetAdd = SetRemove = SetContains = SetMembers = SetCombine = _execute
 
     def ListPop(self, request: pb.ListPopRequest, context: Context) -> Any:
+        if request.wait_ms:
+            return blocking_pop(self._gateway, request, context)
         # The response will be the only copy of the elements. A single larger one may overdraw the budget.
         context.reserve_response(MAX_POP_BYTES)
         return self._execute(request, context)

@@ -126,6 +126,8 @@ class Connection(Client):
         """Set while CLIENT TRACKING is on."""
         self.on_close: list[Callable[[], None]] = []
         """Functions to call once, at RESET or when the connection closes."""
+        self.unblock: Callable[[Reply], None] | None = None
+        """Set during a blocking pop, which it ends with the given reply."""
         self.is_closed = False
         self._authorization = ""
         self._soon = asyncio.get_running_loop().call_soon
@@ -221,9 +223,15 @@ class Connection(Client):
             self._input_waiter = None
             waiter.set_result(None)
 
+    @property
+    def has_input_ended(self) -> bool:
+        return self._has_input_ended
+
     def finish(self) -> None:
         """Stops reading, and closes once the commands that have arrived are answered."""
         self._has_input_ended = True
+        if self.unblock is not None:
+            self.unblock(None)
         self._schedule()
 
     def quit(self) -> None:
@@ -284,13 +292,13 @@ class Connection(Client):
         """Begins as many commands as may begin now, and sends the replies that are ready."""
         if self._input_waiter is not None:
             self._notify_input(self._input_waiter)
+        if self.unblock is not None and self._push_bytes:  # A blocked client may never get its reply.
+            self._take_pushes()
         until = 0.0
         is_drained = False
         while not (self.is_busy or self.is_closed):
             if self._push_bytes and self._window is None:
-                self._replies.append(bytes(self._pushes))
-                self._pushes.clear()
-                self._push_bytes = 0
+                self._take_pushes()
             if self.budget.unsent and (self.account is None or not self.budget.has_room(0)):
                 break
             window = self._window or self._fill_window()
@@ -314,6 +322,11 @@ class Connection(Client):
         self.regulate()
         if is_drained and self._has_input_ended and not (self.budget.unsent or self.transport.is_closing()):
             self.transport.close()
+
+    def _take_pushes(self) -> None:
+        self._replies.append(bytes(self._pushes))
+        self._pushes.clear()
+        self._push_bytes = 0
 
     def _send_replies(self) -> None:
         data = self._replies[0] if len(self._replies) == 1 else b"".join(self._replies)

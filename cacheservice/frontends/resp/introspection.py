@@ -89,7 +89,7 @@ def _sections(connection: Connection) -> Mapping[str, Mapping[str, object]]:
         "Clients": {
             "connected_clients": port.stats.connections,
             "maxclients": port.clients.limit,
-            "blocked_clients": 0,
+            "blocked_clients": connection.gateway.blocked_callers(),
         },
         "Memory": {
             "used_memory": usage["bytes"],

@@ -9,7 +9,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import cast
 
-from cacheservice.frontends.resp import introspection, keyspace, pubsub, scripts, session, transactions  # noqa: F401 (they register their commands)
+from cacheservice.frontends.resp import (  # noqa: F401 (they register their commands)
+    blocking,
+    introspection,
+    keyspace,
+    pubsub,
+    scripts,
+    session,
+    transactions,
+)
 from cacheservice.frontends.resp.clients import Clients
 from cacheservice.frontends.resp.connection import Connection, Port
 from cacheservice.frontends.resp.registry import LOCAL_NAMES

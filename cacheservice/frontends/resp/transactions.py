@@ -14,6 +14,7 @@ from cacheservice.frontends.resp.long_commands import finish_array
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, command, find_local
 from cacheservice.frontends.resp.scripts import with_source
 from cacheservice.limits import MAX_BATCH
+from cacheservice.resp.blocking import BLOCKING_COMMANDS
 from cacheservice.resp.database import key_of
 from cacheservice.resp.protocol import (
     ARGUMENT_OVERHEAD,
@@ -115,7 +116,8 @@ def _leave(connection: Connection, name: str) -> None:
 
 
 def _has_keys(args: list[bytes]) -> bool:
-    return args[0].lower() not in LOCAL_NAMES or args[0].lower() in SCRIPT_COMMANDS
+    name = args[0].lower()
+    return name not in LOCAL_NAMES or name in SCRIPT_COMMANDS or name in BLOCKING_COMMANDS
 
 
 def _stages(commands: list[list[bytes]]) -> list[list[list[bytes]]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
 from enum import IntEnum
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from cacheservice.node.cluster.configuration import Message, Status
 from cacheservice.node.operations import Change, Operation, Result
@@ -35,6 +35,19 @@ class OfferKind(IntEnum):
     """All entries of a separately founded cluster."""
     COPIES = 2
     """Entries of which a winning minority may have had no copy."""
+
+
+class Ticket(NamedTuple):
+    """A waiter's request for a place in the line of one key; see blocking/."""
+
+    number: int
+    key: str
+    kind: str
+    """What the waiter pops from: "list" or "sorted_set"."""
+    waited_ms: int
+    """For how long it has waited elsewhere, which decides its place."""
+    is_advisory: bool
+    """Whether the client pops by itself, unknown to the waiter. Its turn ends when the key changes."""
 
 
 class Transport(Protocol):
@@ -170,4 +183,25 @@ class Transport(Protocol):
 
     async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:
         """Calls `Regions.handle_member` on the node."""
+        ...
+
+    async def enqueue(
+        self,
+        node_id: str,
+        session: int,
+        tickets: Sequence[Ticket],
+        left: Sequence[int],
+        *,
+        is_new: bool,
+        timeout_ms: int,
+    ) -> list[int] | None:
+        """Opens (`is_new`) or renews a session at a primary, removes the tickets that `left`, and adds more.
+
+        A ticket that is sent again keeps its place. Returns the numbers of the `tickets` whose turn it is;
+        None if the node does not know the session, or may not serve one of the keys.
+        """
+        ...
+
+    async def wake(self, node_id: str, session: int, numbers: Sequence[int], *, timeout_ms: int) -> bool:
+        """Tells a node that the turn of its tickets has come. Returns False if it has ended the session."""
         ...

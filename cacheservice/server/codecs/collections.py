@@ -358,6 +358,8 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
 
 
 def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
+    if request.wait_ms or request.wait_only:
+        raise InvalidArgument.of("wait_ms", "0 in a batch, and above 0 with wait_only", str(request.wait_ms))
     count, at_front = _limit("count", request.count or 1), request.at_front
     max_bytes: int = request.max_bytes or DEFAULT_POP_BYTES
 

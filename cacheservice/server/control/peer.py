@@ -70,6 +70,8 @@ class PeerServicer:
             "held": Call(exchange.held),
             "hand_over": Call(exchange.hand_over),
             "stage": Call(exchange.stage),
+            "enqueue": Call(exchange.enqueue, expires=True),
+            "wake": Call(exchange.wake),
             "hints": Call(exchange.hints),
             "reading": Call(exchange.reading),
             "invalidate": Call(exchange.in_task(self._invalidate)),

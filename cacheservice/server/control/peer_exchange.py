@@ -21,6 +21,7 @@ from cacheservice.errors import (
 )
 from cacheservice.membership import PROTOCOL, is_compatible
 from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.transport import Ticket
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.node import Node
@@ -359,6 +360,24 @@ class PeerExchange:
         self._node.agreement.admit(header.from_node, request.term)
         self._node.hinted_handoff.take_over(keys.keys)
         return self._serialize(request, _Response())
+
+    def enqueue(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
+        sent = request.enqueue
+        if sent.tickets:
+            decode.batch_size("tickets", sent.tickets)
+        tickets = [
+            Ticket(each.number, decode.key_(each.key), each.kind, each.waited_ms, each.is_advisory)
+            for each in sent.tickets
+        ]
+        called = self._node.waiters.lines.enqueue(
+            header.from_node, sent.session, tickets, list(sent.left), is_new=sent.is_new
+        )
+        response = peer_pb2.WaitersResponse(is_refused=called is None, called=called)
+        return self._serialize(request, _Response(waiters=response))
+
+    def wake(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
+        is_known = self._node.waiters.wake(header.from_node, request.wake.session, list(request.wake.called))
+        return self._serialize(request, _Response(waiters=peer_pb2.WaitersResponse(is_refused=not is_known)))
 
     def topics(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
         if request.topics.HasField("publish"):

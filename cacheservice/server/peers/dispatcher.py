@@ -57,6 +57,8 @@ STREAMS: Final = {
     "agree": "agreement",
     "regions": "regions",
     "topics": "topics",
+    "enqueue": "waiters",
+    "wake": "waiters",
 }
 """The traffic class of each call, by its field in the envelope. Each class has a stream of its own per peer.
 

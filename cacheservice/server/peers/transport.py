@@ -10,7 +10,7 @@ from google.protobuf.message import Message as ProtoMessage
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.configuration import Message, Status
-from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
+from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Ticket
 from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 from cacheservice.node.pubsub.transport import Interest
@@ -143,6 +143,33 @@ class GrpcTransport:
             return region_codec.response_from_proto(response.regions, self._clock.now_ms(), self._bounds)
         except CacheServiceError as error:
             raise PeerUnreachable(node_id, error.message, maybe_executed=True) from None
+
+    async def enqueue(
+        self,
+        node_id: str,
+        session: int,
+        tickets: Sequence[Ticket],
+        left: Sequence[int],
+        *,
+        is_new: bool,
+        timeout_ms: int,
+    ) -> list[int] | None:
+        sent = [peer_pb2.Ticket(**ticket._asdict()) for ticket in tickets]
+        request = peer_pb2.EnqueueRequest(session=session, is_new=is_new, tickets=sent, left=left)
+        response = await self._ask_for_waiters(node_id, "enqueue", request, timeout_ms)
+        return None if response.is_refused else list(response.called)
+
+    async def wake(self, node_id: str, session: int, numbers: Sequence[int], *, timeout_ms: int) -> bool:
+        request = peer_pb2.WakeRequest(session=session, called=numbers)
+        return not (await self._ask_for_waiters(node_id, "wake", request, timeout_ms)).is_refused
+
+    async def _ask_for_waiters(
+        self, node_id: str, call: str, body: ProtoMessage, timeout_ms: int
+    ) -> peer_pb2.WaitersResponse:
+        request = _unbatched(self._headers, node_id, call, body, timeout_ms)
+        request.traces = ()  # A session outlives the call that opened it.
+        [response] = await self._call(node_id, call, request)
+        return cast("peer_pb2.WaitersResponse", response.waiters)
 
     async def next_version(
         self,

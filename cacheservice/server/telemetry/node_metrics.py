@@ -359,6 +359,12 @@ class NodeMetrics:
             "Callers waiting for another caller's load.",
             self._node.lease_waits.waiting,
         )
+        series.gauge(
+            "cacheservice.pop.waiting",
+            "{caller}",
+            "Callers waiting for an element of a list or a sorted set.",
+            len(self._node.waiters.blocked),
+        )
 
     def _messages(self, series: Series) -> None:
         topics = self._topics

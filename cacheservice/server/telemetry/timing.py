@@ -108,7 +108,7 @@ class _SlowLogged:
 
     def _ended(self, request: Any, context: Any, waits: CallWaits, queued: float, _: object = None) -> None:
         seconds = context.seconds_since_arrival()
-        if seconds >= LATE_SECONDS:
+        if seconds >= LATE_SECONDS and not getattr(request, "wait_ms", 0):  # A blocking pop is not slow.
             self._slow_calls.add(self._describe, request, waits, queued, seconds)
 
     def _describe(self, request: Any) -> CallDescription:

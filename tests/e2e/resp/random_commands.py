@@ -114,6 +114,10 @@ ANY_OWNERS = [
     "ZRANGE lex lex_bound lex_bound BYLEX [REV] [WITHSCORES] [LIMIT count integer]",
     "ZRANGEBYSCORE|ZREVRANGEBYSCORE zset bound bound [WITHSCORES] [LIMIT count integer]",
     "ZRANGEBYLEX|ZREVRANGEBYLEX lex lex_bound lex_bound [LIMIT count integer]",
+    "BLPOP|BRPOP (list) timeout",
+    "BZPOPMIN|BZPOPMAX (zset) timeout",
+    "BLMPOP timeout #(list) LEFT|RIGHT [COUNT integer]",
+    "BZMPOP timeout #(zset) MIN|MAX [COUNT integer]",
     "PING|ECHO|UNKNOWN [pattern]",
 ]
 ONE_OWNER = [
@@ -123,6 +127,8 @@ ONE_OWNER = [
     "RENAMENX key key",
     "LMOVE list list LEFT|RIGHT LEFT|RIGHT",
     "RPOPLPUSH list list",
+    "BLMOVE list list LEFT|RIGHT LEFT|RIGHT timeout",
+    "BRPOPLPUSH list list timeout",
     "LMPOP #(list) LEFT|RIGHT [COUNT integer]",
     "SMOVE set set member",
     "SINTER|SUNION|SDIFF (set)",
@@ -148,6 +154,7 @@ VALUES = {
     "width": b"i1 u1 u2 i5 i8 u8 u13 i32 u63 i64".split() * 3 + [b"u64", b"i0", b"U8", b""],
     "small": [b"%d" % number for number in (0, 1, 3, -1, -4, 127, 128, -129, 255, 2**40, 2**62, -(2**62))],
     "count": b"0 1 2 50 -1 -4".split(),
+    "timeout": b"0.001 1e-9 .002".split() * 4 + b"-1 1e30 inf nan".split(),
     "fraction": [*b"0 -0 1 -1 0.5 -2.25 +3 1e3 5. .125 007 inf -inf nan x".split(), b"", b" 1"],
     "score": [*_SCORES, b""],
     "bound": [bracket + score for bracket in (b"", b"(") for score in [*_SCORES, b"-inf", b""]],
@@ -197,7 +204,7 @@ class RandomCommands:
 
     def _in_script(self, args: Args) -> Args:
         keys = [arg for arg in args if arg.startswith(self._tag)]
-        has_doubles = args[0].upper().startswith(b"Z")
+        has_doubles = args[0].upper().startswith((b"Z", b"BZ"))
         version = 2 if has_doubles else self._random.choice([2, 3])
         script = b"redis.setresp(%d) return redis.pcall(unpack(ARGV))" % version
         return [b"EVAL", script, b"%d" % len(keys), *keys, *args]

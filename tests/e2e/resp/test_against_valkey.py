@@ -11,6 +11,7 @@ from typing import BinaryIO, NamedTuple
 import pytest
 
 from cacheservice.resp import slices
+from cacheservice.resp.blocking import BLOCKING_COMMANDS
 from cacheservice.resp.protocol import encode
 from cacheservice.resp.refusals import refusal_of
 from cacheservice.resp.table import COMMANDS
@@ -67,12 +68,19 @@ def normalised(args: Args, frame: Frame, now: int) -> Frame:
 
 def replies(port: int, version: int, commands: list[Args], now: int) -> list[Frame]:
     with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile("rb") as stream:
-        data = b"HELLO %d\r\n" % version + b"".join(encode(args, 2) for args in commands)
-        Thread(target=connection.sendall, args=[data]).start()  # It may exceed the buffers of both sides.
+        connection.sendall(b"HELLO %d\r\n" % version)
         read_frame(stream)
         frames: list[Frame] = []
         queued: list[Args] = []
-        for args in commands:
+        sent = 0
+        for at, args in enumerate(commands):
+            if at == sent:
+                # Valkey 9.1 may never answer the end of a long pipeline in which a pop has waited.
+                pops = (
+                    row for row in range(at, len(commands)) if commands[row][0].lower() in BLOCKING_COMMANDS
+                )
+                sent = next(pops, len(commands)) + 1
+                connection.sendall(b"".join(encode(each, 2) for each in commands[at:sent]))
             frame = read_frame(stream)
             if args == [b"MULTI"]:
                 queued = []

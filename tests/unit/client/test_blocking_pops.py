@@ -1,0 +1,116 @@
+"""Pops with a timeout: through both clients, and through generated stubs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import grpc
+import pytest
+
+from cacheservice.client import Client, SyncClient
+from cacheservice.errors import InvalidArgument, OutcomeUnknown, WrongKind
+from cacheservice.frontends.grpc import blocking
+from cacheservice.server.codecs import collections as codec
+from cacheservice.testing import LocalCluster
+from cacheservice.v1 import collections_pb2 as pb
+from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.unit.frontends.resp.test_blocking import until_blocked
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[LocalCluster]:
+    async with LocalCluster(2) as running:
+        yield running
+
+
+@pytest.fixture
+async def client(cluster: LocalCluster) -> AsyncIterator[Client]:
+    async with Client(cluster.addresses) as connected:
+        yield connected
+
+
+@pytest.fixture
+async def stub(cluster: LocalCluster) -> AsyncIterator[Any]:
+    async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
+        yield CollectionServiceStub(channel)
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_waiters_of_all_clients_are_served_in_order(
+    cluster: LocalCluster, client: Client, stub: Any, is_async: bool
+) -> None:
+    def pop_blocking() -> Any:
+        with SyncClient(cluster.addresses) as blocking_client:
+            return blocking_client.list("k").pop(timeout=600)
+
+    jobs, waiters = client.list("k"), []
+    for start in (
+        lambda: jobs.pop(timeout=None) if is_async else asyncio.to_thread(pop_blocking),
+        lambda: stub.ListPop(pb.ListPopRequest(key="k", wait_ms=600_000)),
+    ):
+        waiters.append(asyncio.ensure_future(start()))
+        await until_blocked(cluster, len(waiters))
+    for waiter in waiters:
+        await jobs.push(b"job")
+        assert len((await waiter).elements) == 1
+
+
+async def test_timeouts_and_errors(client: Client, stub: Any) -> None:
+    jobs = client.list("k")
+    assert not await jobs.pop(timeout=0.01)
+    assert not (await stub.ListPop(pb.ListPopRequest(key="k", wait_ms=1))).elements
+    await jobs.push(b"a", b"b")
+    assert (await jobs.pop(timeout=1e-9)).elements == [b"b"]
+    assert not (await jobs.pop(timeout=None, if_version=1)).done
+    assert (await jobs.pop(timeout=None, request_id="once")).elements == [b"a"]
+    with pytest.raises(OutcomeUnknown):
+        await jobs.pop(timeout=None, request_id="once")
+    await client.set("text", b"v")
+    with pytest.raises(WrongKind):
+        await client.list("text").pop(timeout=None)
+    with pytest.raises(InvalidArgument):
+        await jobs.pop(timeout=-1)
+    with pytest.raises(InvalidArgument, match="0 in a batch"):
+        codec.operation(pb.CollectionOperation(list_pop=pb.ListPopRequest(key="k", wait_ms=1)))
+
+
+async def test_a_cancelled_wait_takes_nothing(cluster: LocalCluster, client: Client) -> None:
+    waiter = asyncio.create_task(client.list("k").pop(timeout=None))
+    await until_blocked(cluster, 1)
+    waiter.cancel()
+    await until_blocked(cluster, 0)
+    await client.list("k").push(b"a")
+    assert await client.list("k").range() == [b"a"]
+
+
+async def test_a_wait_outlasts_its_node(cluster: LocalCluster, client: Client) -> None:
+    jobs = client.list("k")
+    waiter = asyncio.create_task(jobs.pop(timeout=None))
+    await until_blocked(cluster, 1)
+    await cluster.remove(
+        next(name for name, each in cluster.servers.items() if each._gateway.blocked_callers())
+    )
+    await jobs.push(b"a")
+    assert (await waiter).elements == [b"a"]
+
+
+async def test_the_node_puts_back_what_it_took_for_a_cancelled_call(
+    client: Client, stub: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start, writes = blocking._start, asyncio.Queue[asyncio.Task[Any]]()
+
+    def cancel_and_start(*arguments: Any) -> asyncio.Task[Any]:
+        if call := asyncio.current_task():
+            call.cancel()
+        writes.put_nowait(write := start(*arguments))
+        return write
+
+    monkeypatch.setattr(blocking, "_start", cancel_and_start)
+    await client.list("k").push(b"a", b"b", b"c")
+    with pytest.raises(grpc.aio.AioRpcError):
+        await stub.ListPop(pb.ListPopRequest(key="k", count=2, wait_ms=600_000))
+    assert len((await (await writes.get())).elements) == 2
+    await (await writes.get())
+    assert await client.list("k").range() == [b"a", b"b", b"c"]
