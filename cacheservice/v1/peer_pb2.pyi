@@ -141,6 +141,8 @@ class PeerServiceExchangeRequest(_message.Message):
     REGIONS_FIELD_NUMBER: _builtins.int
     EXPORT_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
+    ENQUEUE_FIELD_NUMBER: _builtins.int
+    WAKE_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -227,6 +229,14 @@ class PeerServiceExchangeRequest(_message.Message):
         """A part of a large collection."""
 
     @_builtins.property
+    def enqueue(self) -> Global___EnqueueRequest:
+        """Puts the sender's waiters in line at the primary of their keys."""
+
+    @_builtins.property
+    def wake(self) -> Global___WakeRequest:
+        """Tells the receiver's waiters that their turn has come. Idempotent."""
+
+    @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
@@ -262,21 +272,155 @@ class PeerServiceExchangeRequest(_message.Message):
         regions: Global___MemberRegionRequest | None = ...,
         export: Global___ExportNodeRequest | None = ...,
         stage: Global___StageRequest | None = ...,
+        enqueue: Global___EnqueueRequest | None = ...,
+        wake: Global___WakeRequest | None = ...,
         term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
         flat: Global___FlatPeerRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "stage", b"stage", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "stage", b"stage", "topics", b"topics", "wake", b"wake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents", "wake", b"wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage", "enqueue", "wake"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
 Global___PeerServiceExchangeRequest: _TypeAlias = PeerServiceExchangeRequest  # noqa: Y015
+
+@_typing.final
+class EnqueueRequest(_message.Message):
+    """Opens or renews the sender's session of blocking pops, which ends 3 seconds after its last request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    IS_NEW_FIELD_NUMBER: _builtins.int
+    TICKETS_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """Chosen by the sender."""
+    is_new: _builtins.bool
+    """True: replaces the sender's earlier session."""
+    @_builtins.property
+    def tickets(self) -> _containers.RepeatedCompositeFieldContainer[Global___Ticket]:
+        """Tickets to add. One that is in line already keeps its place."""
+
+    @_builtins.property
+    def left(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the tickets to remove first."""
+
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+        is_new: _builtins.bool = ...,
+        tickets: _abc.Iterable[Global___Ticket] | None = ...,
+        left: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_new", b"is_new", "left", b"left", "session", b"session", "tickets", b"tickets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EnqueueRequest: _TypeAlias = EnqueueRequest  # noqa: Y015
+
+@_typing.final
+class Ticket(_message.Message):
+    """A waiter's request for a place in the line of one key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    WAITED_MS_FIELD_NUMBER: _builtins.int
+    IS_ADVISORY_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Unique in its session."""
+    key: _builtins.str
+    """The key."""
+    kind: _builtins.str
+    """"list" or "sorted_set"."""
+    waited_ms: _builtins.int
+    """For how long it has waited elsewhere, which decides its place."""
+    is_advisory: _builtins.bool
+    """True: its turn ends when the key changes; see ListPopRequest.wait_only."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        key: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        waited_ms: _builtins.int = ...,
+        is_advisory: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_advisory", b"is_advisory", "key", b"key", "kind", b"kind", "number", b"number", "waited_ms", b"waited_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Ticket: _TypeAlias = Ticket  # noqa: Y015
+
+@_typing.final
+class WakeRequest(_message.Message):
+    """Calls waiters."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    CALLED_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """The receiver's session at the sender."""
+    @_builtins.property
+    def called(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the tickets whose turn it is."""
+
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+        called: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["called", b"called", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WakeRequest: _TypeAlias = WakeRequest  # noqa: Y015
+
+@_typing.final
+class WaitersResponse(_message.Message):
+    """The state of a session of blocking pops."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_REFUSED_FIELD_NUMBER: _builtins.int
+    CALLED_FIELD_NUMBER: _builtins.int
+    is_refused: _builtins.bool
+    """True: the session is unknown, or has ended because the receiver may not serve one of its keys."""
+    @_builtins.property
+    def called(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """After `enqueue`: the numbers of those of its tickets whose turn it is."""
+
+    def __init__(
+        self,
+        *,
+        is_refused: _builtins.bool = ...,
+        called: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["called", b"called", "is_refused", b"is_refused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitersResponse: _TypeAlias = WaitersResponse  # noqa: Y015
 
 @_typing.final
 class FlatPeerRequest(_message.Message):
@@ -413,6 +557,7 @@ class PeerServiceExchangeResponse(_message.Message):
     REGIONS_FIELD_NUMBER: _builtins.int
     EXPORT_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
+    WAITERS_FIELD_NUMBER: _builtins.int
     FLAT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
@@ -479,6 +624,10 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `stage`."""
 
     @_builtins.property
+    def waiters(self) -> Global___WaitersResponse:
+        """The response to `enqueue` and `wake`."""
+
+    @_builtins.property
     def flat(self) -> _cache_pb2.FlatResponse:
         """The response to `flat`; its batch_id is the request_id. No other field is set."""
 
@@ -503,17 +652,18 @@ class PeerServiceExchangeResponse(_message.Message):
         regions: Global___RegionResponse | None = ...,
         export: _cache_pb2.ExportResponse | None = ...,
         stage: Global___StageResponse | None = ...,
+        waiters: Global___WaitersResponse | None = ...,
         flat: _cache_pb2.FlatResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "stage", b"stage", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "stage", b"stage", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "flat", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "waiters", "flat", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

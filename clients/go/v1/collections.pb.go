@@ -2546,7 +2546,16 @@ type ListPopRequest struct {
 	// that may not fit fail with reason ANSWER_TOO_LARGE, and remove nothing: retry them.
 	// With 512 KiB added, it limits all later responses on the stream too. If an earlier one was larger, the batch is
 	// refused with INVALID_ARGUMENT.
-	MaxBytes      uint32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	MaxBytes uint32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// Milliseconds to wait for an element; 0 for not at all. The wait also ends shortly before the call's deadline, and
+	// with reason NOT_READY when the node stops. Waiters are served in the order of their arrival, and conditions are
+	// checked when there is an element. Not allowed in a batch, nor with a request id unless `wait_only` is set.
+	WaitMs uint32 `protobuf:"varint,20,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// With `wait_ms`. True: removes nothing, and sets `is_due` once it is the caller's turn. The next waiter is then held
+	// back for up to 250 ms, for a ListPop without `wait_ms`. Unlike one call that waits and pops, both can be retried.
+	WaitOnly bool `protobuf:"varint,21,opt,name=wait_only,json=waitOnly,proto3" json:"wait_only,omitempty"`
+	// With `wait_ms`: milliseconds that the caller has waited in earlier calls, so that it keeps its place.
+	WaitedMs      uint32 `protobuf:"varint,22,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2616,6 +2625,27 @@ func (x *ListPopRequest) GetMaxBytes() uint32 {
 	return 0
 }
 
+func (x *ListPopRequest) GetWaitMs() uint32 {
+	if x != nil {
+		return x.WaitMs
+	}
+	return 0
+}
+
+func (x *ListPopRequest) GetWaitOnly() bool {
+	if x != nil {
+		return x.WaitOnly
+	}
+	return false
+}
+
+func (x *ListPopRequest) GetWaitedMs() uint32 {
+	if x != nil {
+		return x.WaitedMs
+	}
+	return 0
+}
+
 // The result of ListPop.
 type ListPopResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2629,6 +2659,8 @@ type ListPopResponse struct {
 	Tags []string `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
 	// True if max_bytes kept some of the requested elements in the list.
 	HasMore bool `protobuf:"varint,5,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	// With `wait_only`: true if the caller should pop now, false if the time has passed.
+	IsDue bool `protobuf:"varint,20,opt,name=is_due,json=isDue,proto3" json:"is_due,omitempty"`
 	// The called node's ring epoch.
 	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2696,6 +2728,13 @@ func (x *ListPopResponse) GetTags() []string {
 func (x *ListPopResponse) GetHasMore() bool {
 	if x != nil {
 		return x.HasMore
+	}
+	return false
+}
+
+func (x *ListPopResponse) GetIsDue() bool {
+	if x != nil {
+		return x.IsDue
 	}
 	return false
 }
@@ -4538,20 +4577,24 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\x10ListPushResponse\x126\n" +
 	"\x05state\x18\x01 \x01(\v2 .cacheservice.v1.CollectionStateR\x05state\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa8\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xfb\x01\n" +
 	"\x0eListPopRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12\x19\n" +
 	"\bat_front\x18\x03 \x01(\bR\aatFront\x126\n" +
 	"\x05terms\x18\x04 \x01(\v2 .cacheservice.v1.CollectionTermsR\x05terms\x12\x1b\n" +
-	"\tmax_bytes\x18\x05 \x01(\rR\bmaxBytes\"\xd4\x01\n" +
+	"\tmax_bytes\x18\x05 \x01(\rR\bmaxBytes\x12\x17\n" +
+	"\await_ms\x18\x14 \x01(\rR\x06waitMs\x12\x1b\n" +
+	"\twait_only\x18\x15 \x01(\bR\bwaitOnly\x12\x1b\n" +
+	"\twaited_ms\x18\x16 \x01(\rR\bwaitedMs\"\xeb\x01\n" +
 	"\x0fListPopResponse\x126\n" +
 	"\x05state\x18\x01 \x01(\v2 .cacheservice.v1.CollectionStateR\x05state\x12\x1a\n" +
 	"\belements\x18\x02 \x03(\fR\belements\x12\x1f\n" +
 	"\vttl_seconds\x18\x03 \x01(\x01R\n" +
 	"ttlSeconds\x12\x12\n" +
 	"\x04tags\x18\x04 \x03(\tR\x04tags\x12\x19\n" +
-	"\bhas_more\x18\x05 \x01(\bR\ahasMore\x12\x1d\n" +
+	"\bhas_more\x18\x05 \x01(\bR\ahasMore\x12\x15\n" +
+	"\x06is_due\x18\x14 \x01(\bR\x05isDue\x12\x1d\n" +
 	"\n" +
 	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x89\x01\n" +
 	"\x10ListRangeRequest\x12\x10\n" +

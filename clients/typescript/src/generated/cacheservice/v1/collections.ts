@@ -124,7 +124,6 @@ export interface SortedSetRemoveRequest {
   scores?: ScoreRange | undefined;
   highestFirst: boolean;
   terms: CollectionTerms | undefined;
-  limit: number;
 }
 
 export interface SortedSetRemoveResponse {
@@ -137,7 +136,6 @@ export interface SortedSetRangeRequest {
   key: string;
   ranks?: RankRange | undefined;
   scores?: ScoreRange | undefined;
-  after?: string | undefined;
   highestFirst: boolean;
   offset: number;
   limit: number;
@@ -208,8 +206,6 @@ export interface HashSetResponse {
 export interface HashGetRequest {
   key: string;
   names: string[];
-  after: string;
-  limit: number;
   forCopy: boolean;
 }
 
@@ -217,7 +213,6 @@ export interface HashGetResponse {
   fields: HashField[];
   size: number;
   version: bigint;
-  next: string;
   copyTerms: CopyTerms | undefined;
   ringEpoch: bigint;
 }
@@ -267,7 +262,9 @@ export interface ListPopRequest {
   atFront: boolean;
   terms: CollectionTerms | undefined;
   maxBytes: number;
-  sharesResponse: boolean;
+  waitMs: number;
+  waitOnly: boolean;
+  waitedMs: number;
 }
 
 export interface ListPopResponse {
@@ -276,6 +273,7 @@ export interface ListPopResponse {
   ttlSeconds: number;
   tags: string[];
   hasMore: boolean;
+  isDue: boolean;
   ringEpoch: bigint;
 }
 
@@ -1427,15 +1425,7 @@ export const ScoreRange: MessageFns<ScoreRange> = {
 };
 
 function createBaseSortedSetRemoveRequest(): SortedSetRemoveRequest {
-  return {
-    key: "",
-    members: undefined,
-    ranks: undefined,
-    scores: undefined,
-    highestFirst: false,
-    terms: undefined,
-    limit: 0,
-  };
+  return { key: "", members: undefined, ranks: undefined, scores: undefined, highestFirst: false, terms: undefined };
 }
 
 export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
@@ -1457,9 +1447,6 @@ export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
     }
     if (message.terms !== undefined) {
       CollectionTerms.encode(message.terms, writer.uint32(50).fork()).join();
-    }
-    if (message.limit !== 0) {
-      writer.uint32(56).uint32(message.limit);
     }
     return writer;
   },
@@ -1525,14 +1512,6 @@ export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
             message.terms = CollectionTerms.decode(reader, reader.uint32());
             continue;
           }
-          case 7: {
-            if (tag !== 56) {
-              break;
-            }
-
-            message.limit = reader.uint32();
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1564,7 +1543,6 @@ export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
     message.terms = (object.terms !== undefined && object.terms !== null)
       ? CollectionTerms.fromPartial(object.terms)
       : undefined;
-    message.limit = object.limit ?? 0;
     return message;
   },
 };
@@ -1658,7 +1636,6 @@ function createBaseSortedSetRangeRequest(): SortedSetRangeRequest {
     key: "",
     ranks: undefined,
     scores: undefined,
-    after: undefined,
     highestFirst: false,
     offset: 0,
     limit: 0,
@@ -1679,9 +1656,6 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
     }
     if (message.scores !== undefined) {
       ScoreRange.encode(message.scores, writer.uint32(26).fork()).join();
-    }
-    if (message.after !== undefined) {
-      writer.uint32(82).string(message.after);
     }
     if (message.highestFirst !== false) {
       writer.uint32(32).bool(message.highestFirst);
@@ -1742,14 +1716,6 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
             }
 
             message.scores = ScoreRange.decode(reader, reader.uint32());
-            continue;
-          }
-          case 10: {
-            if (tag !== 82) {
-              break;
-            }
-
-            message.after = reader.string();
             continue;
           }
           case 4: {
@@ -1832,7 +1798,6 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
     message.scores = (object.scores !== undefined && object.scores !== null)
       ? ScoreRange.fromPartial(object.scores)
       : undefined;
-    message.after = object.after ?? undefined;
     message.highestFirst = object.highestFirst ?? false;
     message.offset = object.offset ?? 0;
     message.limit = object.limit ?? 0;
@@ -2662,7 +2627,7 @@ export const HashSetResponse: MessageFns<HashSetResponse> = {
 };
 
 function createBaseHashGetRequest(): HashGetRequest {
-  return { key: "", names: [], after: "", limit: 0, forCopy: false };
+  return { key: "", names: [], forCopy: false };
 }
 
 export const HashGetRequest: MessageFns<HashGetRequest> = {
@@ -2672,12 +2637,6 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
     }
     for (const v of message.names) {
       writer.uint32(18).string(v!);
-    }
-    if (message.after !== "") {
-      writer.uint32(26).string(message.after);
-    }
-    if (message.limit !== 0) {
-      writer.uint32(32).uint32(message.limit);
     }
     if (message.forCopy !== false) {
       writer.uint32(112).bool(message.forCopy);
@@ -2714,22 +2673,6 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
             message.names.push(reader.string());
             continue;
           }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.after = reader.string();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.limit = reader.uint32();
-            continue;
-          }
           case 14: {
             if (tag !== 112) {
               break;
@@ -2757,15 +2700,13 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
     const message = createBaseHashGetRequest();
     message.key = object.key ?? "";
     message.names = object.names?.map((e) => e) || [];
-    message.after = object.after ?? "";
-    message.limit = object.limit ?? 0;
     message.forCopy = object.forCopy ?? false;
     return message;
   },
 };
 
 function createBaseHashGetResponse(): HashGetResponse {
-  return { fields: [], size: 0, version: 0n, next: "", copyTerms: undefined, ringEpoch: 0n };
+  return { fields: [], size: 0, version: 0n, copyTerms: undefined, ringEpoch: 0n };
 }
 
 export const HashGetResponse: MessageFns<HashGetResponse> = {
@@ -2781,9 +2722,6 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
         throw new globalThis.Error("value provided for field message.version of type uint64 too large");
       }
       writer.uint32(24).uint64(message.version);
-    }
-    if (message.next !== "") {
-      writer.uint32(34).string(message.next);
     }
     if (message.copyTerms !== undefined) {
       CopyTerms.encode(message.copyTerms, writer.uint32(114).fork()).join();
@@ -2834,14 +2772,6 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
             message.version = reader.uint64() as bigint;
             continue;
           }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.next = reader.string();
-            continue;
-          }
           case 14: {
             if (tag !== 114) {
               break;
@@ -2878,7 +2808,6 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
     message.fields = object.fields?.map((e) => HashField.fromPartial(e)) || [];
     message.size = object.size ?? 0;
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.next = object.next ?? "";
     message.copyTerms = (object.copyTerms !== undefined && object.copyTerms !== null)
       ? CopyTerms.fromPartial(object.copyTerms)
       : undefined;
@@ -3428,7 +3357,7 @@ export const ListPushResponse: MessageFns<ListPushResponse> = {
 };
 
 function createBaseListPopRequest(): ListPopRequest {
-  return { key: "", count: 0, atFront: false, terms: undefined, maxBytes: 0, sharesResponse: false };
+  return { key: "", count: 0, atFront: false, terms: undefined, maxBytes: 0, waitMs: 0, waitOnly: false, waitedMs: 0 };
 }
 
 export const ListPopRequest: MessageFns<ListPopRequest> = {
@@ -3448,8 +3377,14 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
     if (message.maxBytes !== 0) {
       writer.uint32(40).uint32(message.maxBytes);
     }
-    if (message.sharesResponse !== false) {
-      writer.uint32(48).bool(message.sharesResponse);
+    if (message.waitMs !== 0) {
+      writer.uint32(160).uint32(message.waitMs);
+    }
+    if (message.waitOnly !== false) {
+      writer.uint32(168).bool(message.waitOnly);
+    }
+    if (message.waitedMs !== 0) {
+      writer.uint32(176).uint32(message.waitedMs);
     }
     return writer;
   },
@@ -3507,12 +3442,28 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
             message.maxBytes = reader.uint32();
             continue;
           }
-          case 6: {
-            if (tag !== 48) {
+          case 20: {
+            if (tag !== 160) {
               break;
             }
 
-            message.sharesResponse = reader.bool();
+            message.waitMs = reader.uint32();
+            continue;
+          }
+          case 21: {
+            if (tag !== 168) {
+              break;
+            }
+
+            message.waitOnly = reader.bool();
+            continue;
+          }
+          case 22: {
+            if (tag !== 176) {
+              break;
+            }
+
+            message.waitedMs = reader.uint32();
             continue;
           }
         }
@@ -3539,13 +3490,15 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
       ? CollectionTerms.fromPartial(object.terms)
       : undefined;
     message.maxBytes = object.maxBytes ?? 0;
-    message.sharesResponse = object.sharesResponse ?? false;
+    message.waitMs = object.waitMs ?? 0;
+    message.waitOnly = object.waitOnly ?? false;
+    message.waitedMs = object.waitedMs ?? 0;
     return message;
   },
 };
 
 function createBaseListPopResponse(): ListPopResponse {
-  return { state: undefined, elements: [], ttlSeconds: 0, tags: [], hasMore: false, ringEpoch: 0n };
+  return { state: undefined, elements: [], ttlSeconds: 0, tags: [], hasMore: false, isDue: false, ringEpoch: 0n };
 }
 
 export const ListPopResponse: MessageFns<ListPopResponse> = {
@@ -3564,6 +3517,9 @@ export const ListPopResponse: MessageFns<ListPopResponse> = {
     }
     if (message.hasMore !== false) {
       writer.uint32(40).bool(message.hasMore);
+    }
+    if (message.isDue !== false) {
+      writer.uint32(160).bool(message.isDue);
     }
     if (message.ringEpoch !== 0n) {
       if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
@@ -3627,6 +3583,14 @@ export const ListPopResponse: MessageFns<ListPopResponse> = {
             message.hasMore = reader.bool();
             continue;
           }
+          case 20: {
+            if (tag !== 160) {
+              break;
+            }
+
+            message.isDue = reader.bool();
+            continue;
+          }
           case 15: {
             if (tag !== 121) {
               break;
@@ -3659,6 +3623,7 @@ export const ListPopResponse: MessageFns<ListPopResponse> = {
     message.ttlSeconds = object.ttlSeconds ?? 0;
     message.tags = object.tags?.map((e) => e) || [];
     message.hasMore = object.hasMore ?? false;
+    message.isDue = object.isDue ?? false;
     message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
