@@ -25,7 +25,8 @@ _GUIDE = "See [blocking pops](../guides/redis-protocol.md#blocking-pops)."
 async def blocking_pop(connection: Connection, args: list[bytes]) -> Reply:
     pop = BlockingPop(args)
     if pop.moves:
-        build([args], connection.version, connection.database)  # Raises CrossSlot now, and not when woken.
+        # Raises CrossSlot now, and not when woken.
+        build([args], connection.version, connection.database, None, connection.gateway.colocation)
     names = {key_of(connection.database, name): name for name in pop.names}
     unblocked: Reply = NULL_ARRAY
     with connection.gateway.waiting(

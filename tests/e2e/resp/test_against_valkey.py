@@ -80,7 +80,8 @@ def replies(port: int, version: int, commands: list[Args], now: int) -> list[Fra
                     row for row in range(at, len(commands)) if commands[row][0].lower() in BLOCKING_COMMANDS
                 )
                 sent = next(pops, len(commands)) + 1
-                connection.sendall(b"".join(encode(each, 2) for each in commands[at:sent]))
+                data = b"".join(encode(each, 2) for each in commands[at:sent])
+                Thread(target=connection.sendall, args=[data]).start()  # It may exceed both sides' buffers.
             frame = read_frame(stream)
             if args == [b"MULTI"]:
                 queued = []
