@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
 from typing import Final, TypeAlias
+
+from cacheservice.limits import MAX_BATCH, MAX_COMBINED
 
 Reply: TypeAlias = object
 """bytes or str (a bulk string), int, bool, float, None, a list of replies, or one of the classes below."""
@@ -23,7 +25,10 @@ ARGUMENTS_PER_STEP: Final = 2_048
 """Number of arguments after which a `Parser` may pause."""
 MAX_EMPTY_COMMANDS: Final = 1_000
 """Maximum number of blank lines and empty arrays in a row. They are skipped without a pause."""
+SLICE_KEYS: Final = MAX_COMBINED
+"""Maximum number of keys in one slice of a long command."""
 _MAX_DIGITS: Final = 10
+_MAX_COUNT: Final = 2**31 - 1
 
 
 class Status:
@@ -180,10 +185,19 @@ class Parser:
 
     With `on_pause`, the parser stops within a command after ARGUMENTS_PER_STEP arguments, sets `is_paused`,
     and calls that function. It continues once the owner has cleared `is_paused`.
+
+    A command with one of the lower-case names in `sliced` may have any length. Beyond MAX_BATCH arguments it
+    is returned in *slices*, each of which is the name and the next arguments.
     """
 
-    def __init__(self, max_bytes: int, on_pause: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self, max_bytes: int, on_pause: Callable[[], None] | None = None, sliced: Collection[bytes] = ()
+    ) -> None:
         self.is_paused = False
+        self.is_slice = False
+        """Whether `next_command` has last returned a slice."""
+        self._sliced = sliced
+        self._max_count = _MAX_COUNT if sliced else 0
         self._on_pause = on_pause
         self.max_bytes = max_bytes
         self.command_bytes = 0
@@ -204,6 +218,10 @@ class Parser:
     def held_bytes(self) -> int:
         """Returns the memory of the input that has not been returned as a command."""
         return len(self._data) + self._later_bytes + (self.command_bytes if self._missing else 0)
+
+    def has_more_slices(self) -> bool:
+        """Whether the slice that `next_command` has just returned is not the last."""
+        return self._missing > 0
 
     def feed(self, data: bytes) -> None:
         if not self._data and not self._later_bytes:
@@ -249,11 +267,15 @@ class Parser:
             if self._at + 1 < len(data) and data[self._at + 1] == ord("-"):
                 self._length(2, 10**_MAX_DIGITS, "invalid multibulk length")  # Redis ignores a null array.
                 return None
-            count = self._length(1, self.max_bytes // ARGUMENT_OVERHEAD, "invalid multibulk length")
+            limit = self._max_count or self.max_bytes // ARGUMENT_OVERHEAD
+            count = self._length(1, limit, "invalid multibulk length")
             if count <= 0:
                 return None
             self._missing, self.command_bytes = count, 0
+            self.is_slice = count > MAX_BATCH + 1  # Until the name is known.
         arguments = self._arguments
+        if self.is_slice and len(arguments) == 1:
+            self.command_bytes = len(arguments[0]) + ARGUMENT_OVERHEAD
         pause_at = self._missing - ARGUMENTS_PER_STEP
         while self._missing:
             if self._missing == pause_at and self._on_pause is not None:
@@ -279,8 +301,18 @@ class Parser:
             self.command_bytes += size + ARGUMENT_OVERHEAD
             self._at = end + 2
             self._missing -= 1
+            if self.is_slice and self._ends_slice():
+                self._arguments = arguments[:1]
+                return arguments
         self._arguments = []
         return arguments
+
+    def _ends_slice(self) -> bool:
+        count = len(self._arguments) - 1
+        if not count:
+            self.is_slice = self._arguments[0].lower() in self._sliced
+            return False
+        return self._missing > 0 and (count == SLICE_KEYS or self.command_bytes > self.max_bytes // 2)
 
     def _length(self, marker_bytes: int, limit: int, problem: str) -> int:
         """Consumes a line with a number up to `limit`. Returns -1, and waits, if the line is incomplete."""
@@ -310,7 +342,7 @@ class Parser:
             self._needs_newline = True
             return None
         words = _words(data[start:end].strip())
-        self._at = end + 1
+        self._at, self.is_slice = end + 1, False
         self.command_bytes = end - start + len(words) * ARGUMENT_OVERHEAD
         return words
 

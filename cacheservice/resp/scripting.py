@@ -76,7 +76,11 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
     calls = _Calls(db, may_write=b"no-writes" not in flags_of(args[1]) and args[0].lower() == b"eval")
     outcome, used_before = "ok", INTERPRETER.used_seconds
     try:
-        return Encoded(INTERPRETER.run(args[1], keys, args[3 + len(keys) :], db.version, partial(_reported, db, calls.call)))
+        return Encoded(
+            INTERPRETER.run(
+                args[1], keys, args[3 + len(keys) :], db.version, partial(_reported, db, calls.call)
+            )
+        )
     except Error as error:
         outcome = outcome_of(error)
         db.keyspace.report_script_error(args, error.text)
@@ -113,6 +117,7 @@ def ping(_: Database, args: list[bytes]) -> Reply:
 
 
 @command("publish", 3)
+@command("spublish", 3)
 def publish(db: Database, args: list[bytes]) -> Reply:
     db.publish(args[1], args[2])
     return 0
@@ -257,7 +262,7 @@ def _checked_command(args: list[bytes], may_write: bool) -> Command:
         found = lookup(args)
     except Error:
         raise Error(_WRONG_ARITY) from None
-    if not may_write and (name == b"publish" or names_in(args, found.writes)):
+    if not may_write and (name in (b"publish", b"spublish") or names_in(args, found.writes)):
         raise Error("ERR Write commands are not allowed from read-only scripts.")
     return found
 

@@ -1,9 +1,10 @@
-"""Builds the node's `Transaction` from commands: a single one, a script, or those between MULTI and EXEC."""
+"""Builds the node's `Transaction` from commands: a single one, a script, a MULTI, or a pipeline."""
 
 from __future__ import annotations
 
 import secrets
 from itertools import count
+from time import thread_time
 from typing import Final
 
 from cacheservice.keys import RESERVED
@@ -15,6 +16,7 @@ from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import bitmaps, blocking, hashes, keys, lists, scripting, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, cross_slot, key_of, prefix_of, sought_key
 from cacheservice.resp.protocol import Error, encode
+from cacheservice.resp.slices import UNFINISHED
 from cacheservice.resp.table import lookup, names_in
 
 COMMAND_MODULES: Final = [strings, bitmaps, keys, hashes, lists, sets, sorted_sets, blocking, scripting]
@@ -24,6 +26,10 @@ DELETIONS: Final = ("del", "unlink")
 """The writes for which a key that is too long is merely missing."""
 EXPIRY_ONLY: Final = 1
 """In `watched` without commands: the caller does not need the key's state, which may take memory."""
+PIPELINE_SECONDS = 0.005
+"""CPU time after which the rest of a pipeline is left to another transaction."""
+PIPELINE_REPLY_BYTES: Final = 16 * 1024
+"""The same for the size of its replies, which the key's holders keep for a retry."""
 
 _REQUEST_IDS: Final = count(1 + secrets.randbits(61))
 
@@ -36,12 +42,18 @@ class Request:
     """The commands of a transaction, and all else that another node needs to rebuild it."""
 
     def __init__(
-        self, commands: list[list[bytes]], version: int, database: int, watched: dict[str, int]
+        self,
+        commands: list[list[bytes]],
+        version: int,
+        database: int,
+        watched: dict[str, int],
+        is_pipeline: bool,
     ) -> None:
         self.commands = commands
         self.version = version
         self.database = database
         self.watched = watched
+        self.is_pipeline = is_pipeline
 
     def size(self) -> int:
         """Returns the approximate size in a message, in bytes."""
@@ -54,12 +66,38 @@ class Request:
                 for key, wanted in self.watched.items()
             ]
             return states + [b"%d" % keyspace.next_expiry_ms(key) for key in self.watched]
+        if self.is_pipeline:
+            return self._run_pipeline(keyspace)
         if len(self.commands) > 1 or self.watched:
             return self._run_multi(keyspace)
         database = Database(keyspace, self.database, self.version, is_alone=True)
         reply = encode(database.call(self.commands[0]), self.version)
         keyspace.check_size(len(reply))
         return [reply, *database.messages]
+
+    def _run_pipeline(self, keyspace: Keyspace) -> list[bytes]:
+        """Runs the first commands, each with the outcome that it would have in a transaction of its own.
+
+        A command fails, or has a long reply to a read, only as the first. It is then also the last, as
+        is any command that the front end has to finish.
+        """
+        replies: list[bytes] = []
+        size, until = 0, thread_time() + PIPELINE_SECONDS
+        for args in self.commands:
+            found = lookup(args)
+            if not keyspace.begin_command(len(names_in(args, found.reads)) > 0):
+                break
+            reply = Database(keyspace, self.database, self.version, is_alone=True).call(args)
+            encoded = encode(reply, self.version)
+            size += len(encoded)
+            is_long = size > PIPELINE_REPLY_BYTES or encoded.startswith(UNFINISHED)
+            if isinstance(reply, Error) or (is_long and not names_in(args, found.writes)):
+                replies = replies or [encoded]
+                break
+            replies.append(encoded)
+            if is_long or thread_time() > until:
+                break
+        return replies
 
     def _run_multi(self, keyspace: Keyspace) -> list[bytes]:
         for key, version in self.watched.items():
@@ -83,6 +121,7 @@ def build(
     database: int,
     watched: dict[str, int] | None = None,
     colocation: Colocation | None = None,
+    is_pipeline: bool = False,
 ) -> Transaction:
     """Returns the operation that runs the commands atomically. Raises Error.
 
@@ -91,8 +130,10 @@ def build(
     Its response has each command's reply, encoded in RESP `version`, and then `Database.messages`. It is
     empty if a `watched` key no longer has its `Keyspace.watch_state`. Without commands, it has these states,
     and then each key's `Keyspace.next_expiry_ms`. A reply may begin with `slices.UNFINISHED`.
+
+    The commands of a pipeline have one key. Only those with a reply have run, which is at least the first.
     """
-    request = Request(commands, version, database, watched or {})
+    request = Request(commands, version, database, watched or {}, is_pipeline)
     reads: dict[str, None] = dict.fromkeys(watched) if watched else {}
     writes: dict[str, None] = {}
     if len(commands) > 1 and sum([len(args) for args in commands]) > MAX_TOTAL_ARGUMENTS:
@@ -102,6 +143,8 @@ def build(
         found = lookup(args)
         if found.name.startswith("eval"):
             has_script, has_eval = True, has_eval or found.name == "eval"
+        if is_pipeline and reads and writes:
+            continue
         _declare(reads, database, names_in(args, found.reads), False)
         _declare(writes, database, names_in(args, found.writes), found.name not in DELETIONS)
     reach = _reach(reads, writes, database, has_eval) if has_script else None
@@ -110,8 +153,12 @@ def build(
         _check_keys(operation.keys, database, colocation)
     check_command_count(commands)
     if writes:
-        operation.request_id = next(_REQUEST_IDS)
+        operation.request_id = next_request_id()
     return operation
+
+
+def next_request_id() -> int:
+    return next(_REQUEST_IDS)
 
 
 def _reach(reads: dict[str, None], writes: dict[str, None], database: int, may_write: bool) -> Reach:

@@ -24,6 +24,8 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import (
     TO_LOAD,
     Delete,
+    DeleteOutcome,
+    DeleteResult,
     Get,
     GetOutcome,
     GetResult,
@@ -35,8 +37,10 @@ from cacheservice.node.operations import (
     Transaction,
     TransactionResult,
 )
+from cacheservice.node.pubsub.topics import Publisher
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.columns import Errors, Reads, Row, Writes, with_errors, without_rows
+from cacheservice.node.shard.completions import is_definite_failure
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind
 from cacheservice.node.tasks import resolve
@@ -65,6 +69,8 @@ __all__ = [
     "Colocation",
     "Deferred",
     "Delete",
+    "DeleteOutcome",
+    "DeleteResult",
     "Errors",
     "Gateway",
     "Get",
@@ -73,6 +79,7 @@ __all__ = [
     "InvalidationResult",
     "MaybeDeferred",
     "Operation",
+    "Publisher",
     "RangeKind",
     "Reads",
     "Release",
@@ -84,6 +91,7 @@ __all__ = [
     "TransactionResult",
     "Waiter",
     "Writes",
+    "is_definite_failure",
     "resolve",
     "text_bytes",
     "then",
@@ -358,12 +366,19 @@ class Gateway:
         work = self._node.invalidations.invalidate(kind, patterns, timeout, over_ms)
         return self._in_flight(caller, self._coordinator.spawn(work))
 
-    def publish(self, caller: Caller, topic: str, value: bytes, timeout_ms: int | None) -> MaybeDeferred[int]:
+    def publish(
+        self,
+        caller: Caller,
+        topic: str,
+        value: bytes,
+        timeout_ms: int | None,
+        publisher: Publisher | None = None,
+    ) -> MaybeDeferred[int]:
         """Publishes a message, and returns the number of subscribers. Raises PermissionDenied."""
         timeout = self._admit(caller, timeout_ms)
         self._access.require(caller, "write", topic)
         return self._in_flight(
-            caller, self._coordinator.spawn(self._pubsub.topics.publish(topic, value, timeout))
+            caller, self._coordinator.spawn(self._pubsub.topics.publish(topic, value, timeout, publisher))
         )
 
     def subscribe(

@@ -14,6 +14,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Unavailable
 from cacheservice.keys import to_bytes
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.backlog import Delivery, DeliveryQueue, MessagePosition, Source, TopicPattern
 from cacheservice.node.pubsub.topics import Topics
@@ -196,8 +197,10 @@ class PubSub:
                 self._wakeups.discard(wakeup)
         raise NotReady("this node is about to stop")
 
-    def handle_peer_request(self, request: peer_pb2.TopicsRequest, sender: str) -> peer_pb2.TopicsResponse:
-        """Handles another node's request to publish, subscribe, deliver or hand back topics. Never waits."""
+    def handle_peer_request(
+        self, request: peer_pb2.TopicsRequest, sender: str, timeout_ms: int
+    ) -> MaybeDeferred[peer_pb2.TopicsResponse]:
+        """Handles another node's request to publish, subscribe, deliver, hand back or flush topics."""
         response = peer_pb2.TopicsResponse()
         primary = self.topics.primary
         match request.WhichOneof("request"):
@@ -205,6 +208,9 @@ class PubSub:
                 self._admission.check_open()
                 decode.batch_size("messages", request.publish.messages)
                 response.published.extend(map(self._publish, request.publish.messages))
+            case "flush":
+                flushed = asyncio.create_task(primary.flush(request.flush, timeout_ms // 2))
+                return Deferred(flushed, (lambda _: response,))
             case "subscribe":
                 self._admission.check_open()
                 session = request.subscribe

@@ -45,6 +45,13 @@ class SimTransport:
     async def publish(self, node_id: str, topic: str, value: bytes, *, timeout_ms: int) -> int:
         return await self._ask(node_id, timeout_ms, lambda topics: topics.primary.publish(topic, value))
 
+    async def flush(self, node_id: str, topic: str, *, timeout_ms: int) -> None:
+        async def there(node: Node) -> None:
+            await self._topics_of(node).primary.flush(topic, timeout_ms // 2)
+
+        ask: Callable[..., Awaitable[None]] = self._node._call
+        await ask(node_id, timeout_ms, there)
+
     async def subscribe(
         self, node_id: str, session: int, interests: Sequence[Interest], *, is_new: bool, timeout_ms: int
     ) -> list[str] | None:
@@ -67,12 +74,15 @@ class SimTransport:
     ) -> None:
         await self._ask(node_id, timeout_ms, lambda topics: topics.primary.hand_back(positions))
 
+    def _topics_of(self, node: Node) -> Topics:
+        host = next(host for host in self._node.world.nodes.values() if host.node is node)
+        assert isinstance(host, TopicNode)
+        assert host.topics is not None
+        return host.topics
+
     async def _ask(self, node_id: str, timeout_ms: int, work: Callable[[Topics], T]) -> T:
         async def there(node: Node) -> T:
-            host = next(host for host in self._node.world.nodes.values() if host.node is node)
-            assert isinstance(host, TopicNode)
-            assert host.topics is not None
-            return work(host.topics)
+            return work(self._topics_of(node))
 
         ask: Callable[..., Awaitable[T]] = self._node._call
         return await ask(node_id, timeout_ms, there)

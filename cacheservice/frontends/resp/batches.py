@@ -13,13 +13,31 @@ from random import SystemRandom
 from time import monotonic
 from typing import Any, Final
 
-from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed, WrongKind
+from cacheservice.errors import (
+    AnswerTooLarge,
+    CacheServiceError,
+    NotOnDisk,
+    NotReady,
+    PermissionDenied,
+    Postponed,
+    WrongKind,
+)
 from cacheservice.frontends.resp.errors import error_reply, outcome_of
-from cacheservice.frontends.resp.requests import GET, READ, SET, WRITE, Request
+from cacheservice.frontends.resp.requests import GET, READ, SET, WRITE, Request, pipeline_of
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.resp.protocol import OK, Reply, encode
 from cacheservice.rpc.server import ConnectionBudget, no_room
-from cacheservice.server.gateway import Caller, Deferred, Gateway, GetOutcome, Reads, Set, Writes, then
+from cacheservice.server.gateway import (
+    Caller,
+    Deferred,
+    Gateway,
+    GetOutcome,
+    Reads,
+    Set,
+    Writes,
+    is_definite_failure,
+    then,
+)
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.telemetry.latency import CallWaits, waits_of_next_call
 
@@ -37,36 +55,50 @@ TURN_SECONDS: Final = 0.002
 
 _HIT: Final = int(GetOutcome.HIT)
 _METHODS: Final = ("redis/get", "redis/set", "redis/read", "redis/write")
+_TOO_LARGE: Final = b"-ERR the reply exceeds max_message_bytes; request fewer keys\r\n"
+_EXCLUSIVE: Final = -1
+"""In place of a kind: the request shares its keys with no other."""
 
 
 class Window:
     """The requests that one connection has in flight, in the order of their replies.
 
-    Requests share a key only if they travel in one batch and are idempotent. Otherwise a retry after a
-    failover could see the effect of a later command.
+    Requests on one key travel side by side only if they are of one kind and idempotent. Otherwise a retry
+    after a failover could see the effect of a later command, so they travel as one *pipeline*: a transaction
+    with a reply for each. What its primary leaves over is sent again, like a postponed request.
     """
 
     def __init__(
         self,
         caller: Caller,
         version: int,
+        database: int,
         budget: ConnectionBudget,
         on_done: Callable[[], None],
         max_transactions: int,
+        rereads_misses: bool,
     ) -> None:
+        """With `rereads_misses`, a GET may run again after the window, and so is in no pipeline."""
         self.caller = caller
         self.version = version
         self.requests: list[Request] = []
         self.request_bytes = 0
+        self._database = database
+        self._rereads_misses = rereads_misses
         self._budget = budget
         self._on_done = on_done
         self._kinds: dict[str, int] = {}
+        self._pipelines: dict[str, Request | None] | None = None
+        """The keys whose requests travel as pipelines, each with the pipeline that was postponed, if any."""
+        self._max_parts = MAX_WINDOW_KEYS
+        """Length of the next pipeline after the first round: twice what the last one has achieved."""
         self._max_transactions = max_transactions
         self._transactions = 0
         self.key_count = 0
         self._in_flight = 0
         self._reply_bytes = 0
         self._has_postponed = False
+        self._has_started = False
         self.is_retry = False
 
     def add(self, request: Request, size: int) -> bool:
@@ -74,19 +106,43 @@ class Window:
         if self.key_count >= MAX_WINDOW_KEYS or self.request_bytes >= MAX_WINDOW_BYTES:
             return False
         keys, kinds = request.keys, self._kinds
-        kind = request.kind if len(keys) == 1 else WRITE
+        kind = request.kind if len(keys) == 1 else _EXCLUSIVE
+        joins = False
         for key in keys:
-            if key in kinds and (kind == WRITE or kinds[key] != kind):
+            if key in kinds and (kind in (WRITE, _EXCLUSIVE) or kinds[key] != kind):
+                joins = True
+        if joins:
+            if not self._join(request, kind):
                 return False
-        if request.transaction is not None:
-            if self._transactions >= self._max_transactions:
-                return False
-            self._transactions += 1
+            kind = WRITE
+        elif request.transaction is not None and not self._add_transaction():
+            return False
         for key in keys:
             kinds[key] = kind
         self.requests.append(request)
         self.key_count += len(keys)
         self.request_bytes += size
+        return True
+
+    def _add_transaction(self) -> bool:
+        if self._transactions >= self._max_transactions:
+            return False
+        self._transactions += 1
+        return True
+
+    def _join(self, request: Request, kind: int) -> bool:
+        """Makes the requests on this one's key a pipeline, if they can be one."""
+        key = request.keys[0]
+        if kind == _EXCLUSIVE or self._kinds[key] == _EXCLUSIVE:
+            return False
+        earlier = self._kinds[key]
+        if self._rereads_misses and GET in (kind, earlier):
+            return False
+        if earlier in (GET, SET) and not self._add_transaction():
+            return False
+        if self._pipelines is None:
+            self._pipelines = {}
+        self._pipelines[key] = None
         return True
 
     def next_max_transactions(self) -> int:
@@ -100,17 +156,53 @@ class Window:
         return self._has_postponed and self.requests[0].kind == GET
 
     def start(self) -> list[Request]:
-        """Returns the requests to execute: at first all, and then the postponed ones, one at a time."""
-        self.is_retry = self._has_postponed
-        started = self.requests[:1] if self.is_retry else self.requests
+        """Returns the requests to execute: at first all, and then those without a reply, one at a time."""
+        self.is_retry, self._has_started = self._has_started, True
+        if self._pipelines is None:
+            started = self.requests[:1] if self.is_retry else self.requests
+        elif self.is_retry:
+            started = [self._next_retry(self._pipelines)]
+        else:
+            started = self._with_pipelines(self._pipelines)
         self._in_flight = len(started)
         return started
 
-    def complete(self, request: Request, reply: bytes) -> None:
+    def _with_pipelines(self, pipelines: dict[str, Request | None]) -> list[Request]:
+        groups: list[list[Request]] = []
+        by_key: dict[str, list[Request]] = {}
+        for request in self.requests:
+            key = request.keys[0]
+            if key in by_key:
+                by_key[key].append(request)
+            else:
+                groups.append([request])
+                if key in pipelines:
+                    by_key[key] = groups[-1]
+        return [pipeline_of(group, self.version, self._database) for group in groups]
+
+    def _next_retry(self, pipelines: dict[str, Request | None]) -> Request:
+        key = self.requests[0].keys[0]
+        if key not in pipelines:
+            return self.requests[0]
+        postponed, pipelines[key] = pipelines[key], None
+        if postponed is not None:
+            return postponed  # With its request id, since an attempt may have been executed.
+        parts = [each for each in self.requests if each.keys[0] == key][: self._max_parts]
+        self._max_parts = 2 * len(parts)
+        return pipeline_of(parts, self.version, self._database)
+
+    def complete_pipeline(self, parts: list[Request], replies: list[bytes]) -> None:
+        """Records the replies of a pipeline's first commands. A read is final once a later one has run."""
+        self._max_parts = 2 * len(replies)
+        self._in_flight += len(replies) - 1
+        for index, reply in enumerate(replies):
+            self.complete(parts[index], reply, len(replies) > 1)
+
+    def complete(self, request: Request, reply: bytes, is_final: bool = False) -> None:
         """Records a reply. A read is postponed if there is no memory for it, or another one is postponed."""
         before = self._reply_bytes
         charge = _charged(before + len(reply)) - _charged(before)
-        if request.kind == GET or request.kind == READ:
+        if (request.kind == GET or request.kind == READ) and not is_final:
             is_full = charge > 0 and (before >= MAX_REPLY_BYTES or not self._budget.has_room(charge))
             if not self.is_retry and (self._has_postponed or is_full):
                 self._postpone()
@@ -125,12 +217,21 @@ class Window:
         self._finish_one()
 
     def fail(self, request: Request, error: Exception) -> None:
-        if not isinstance(error, (AnswerTooLarge, Postponed)):
-            self.complete(request, encode(error_reply(error), self.version))
-        elif self.is_retry:
-            self.complete(request, b"-ERR the reply exceeds max_message_bytes; request fewer keys\r\n")
-        else:
+        may_repeat = isinstance(error, (AnswerTooLarge, Postponed))
+        parts = request.parts
+        if may_repeat and not self.is_retry:
+            if parts is not None and self._pipelines is not None:
+                self._pipelines[request.keys[0]] = request
             self._postpone()
+        elif parts is not None and _is_refused(request, error):
+            self._max_parts = 1
+            self._finish_one()
+        else:
+            reply = _TOO_LARGE if may_repeat else encode(error_reply(error), self.version)
+            if parts is None:
+                self.complete(request, reply)
+            else:
+                self.complete_pipeline(parts, [reply] * len(parts))
 
     def take_replies(self) -> list[bytes]:
         """Removes the requests before the first postponed one, and returns their replies."""
@@ -154,9 +255,10 @@ class Window:
     def _refuse_postponed(self) -> None:
         """Fails all postponed reads, since each retry would copy a large value in vain."""
         refusal = encode(error_reply(no_room()), self.version)
-        before = self._reply_bytes
+        before, pipelines = self._reply_bytes, self._pipelines or {}
         for request in self.requests:
-            if request.reply is None and request.kind != WRITE:
+            is_single = request is self.requests[0] or request.keys[0] not in pipelines
+            if request.reply is None and request.kind != WRITE and is_single:
                 request.reply = refusal
                 self._reply_bytes += len(refusal)
         self._budget.hold(_charged(self._reply_bytes) - _charged(before))
@@ -170,6 +272,13 @@ class Window:
         self._in_flight -= 1
         if not self._in_flight:
             self._on_done()
+
+
+def _is_refused(pipeline: Request, error: Exception) -> bool:
+    """Whether no attempt of a pipeline has had an effect, and some of its commands may succeed alone."""
+    if isinstance(error, (PermissionDenied, NotReady, NotOnDisk)):
+        return pipeline.transaction is not None and pipeline.transaction.first_sent_at is None
+    return isinstance(error, CacheServiceError) and is_definite_failure(error)
 
 
 def _charged(size: int) -> int:
@@ -198,6 +307,9 @@ class _Batch:
                 outcome = _confirmation(results, row, request)
             else:
                 result = results if isinstance(results, Exception) else results[index]
+                if request.parts is not None and not isinstance(result, Exception):
+                    window.complete_pipeline(request.parts, result.response)
+                    continue
                 outcome = result if isinstance(result, Exception) else result.response[0]
             row += len(request.keys)
             if isinstance(outcome, bytes):

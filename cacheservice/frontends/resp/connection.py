@@ -23,18 +23,20 @@ from cacheservice.frontends.resp.batches import (
 )
 from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
 from cacheservice.frontends.resp.errors import LOADING, NO_AUTH, error_reply, outcome_of
+from cacheservice.frontends.resp.execution import run_slices
 from cacheservice.frontends.resp.long_commands import finish_window, run_to_end
+from cacheservice.frontends.resp.many_keys import SLICED, Tally
 from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
-from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
+from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS, lookup
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
-from cacheservice.server.gateway import Caller, Deferred, Gateway
+from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher
 from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.util.certificates import names_in
@@ -120,8 +122,11 @@ class Connection(Client):
         self.intercept: Handler | None = None
         """Gets every command instead of `execute`, as within MULTI."""
         self.multi = MultiState(self.budget, port.gateway.max_message_bytes)
+        self.tally: Tally | None = None
+        """Set from the first slice of a command until its reply."""
         self.subscriptions: Sized | None = None
         """The `pubsub.Subscriptions`, once the client has subscribed."""
+        self.publisher = Publisher()
         self.tracking: ReadTracker | None = None
         """Set while CLIENT TRACKING is on."""
         self.on_close: list[Callable[[], None]] = []
@@ -131,7 +136,7 @@ class Connection(Client):
         self.is_closed = False
         self._authorization = ""
         self._soon = asyncio.get_running_loop().call_soon
-        self._parser = Parser(UNAUTHENTICATED_BYTES, self._on_parser_paused)
+        self._parser = Parser(UNAUTHENTICATED_BYTES, self._on_parser_paused, SLICED)
         self._output = Output(transport, self.budget)
         self._next: list[bytes] | None = None
         """A parsed command that has not begun."""
@@ -185,6 +190,8 @@ class Connection(Client):
 
     def execute(self, args: list[bytes]) -> Reply:
         """Executes one command alone. Returns or raises as a `Handler` does."""
+        if self.tally is not None:
+            return run_slices(self, [args])
         local = find_local(args)
         if local is not None:
             return local.run(self, args)
@@ -344,6 +351,7 @@ class Connection(Client):
             args = self._next = self._next or self._parse(window is None)
             if (
                 args is None
+                or self._parser.is_slice
                 or self.intercept is not None
                 or self.account is None
                 or not self.gateway.is_open()
@@ -365,8 +373,15 @@ class Connection(Client):
                 return window  # Run alone, the command is split across hash tags, or gets its error reply.
             request.name = name
             window = window or Window(
-                self.caller, self.version, self.budget, self._window_done, self._max_transactions
+                self.caller,
+                self.version,
+                self.database,
+                self.budget,
+                self._window_done,
+                self._max_transactions,
+                self.port.revise_misses is not None,
             )
+            request.args = args
             if not window.add(request, self._parser.command_bytes):
                 return window
             self._consume_next(name)
@@ -377,7 +392,7 @@ class Connection(Client):
         except ProtocolError as error:
             if may_reply:  # Otherwise the parser raises it again after the earlier commands.
                 self.port.stats.dropped["protocol"] += 1
-                self._alone = [b""]
+                self._alone, self.tally = [b""], None
                 self._reply(Error(f"ERR Protocol error: {error}"))
                 self.quit()
             return None
@@ -391,7 +406,8 @@ class Connection(Client):
 
     def _consume_next(self, name: bytes) -> None:
         self._next, self.idle_seconds, self.last_command = None, 0, name
-        self.port.stats.count_command(name)
+        if self.tally is None:
+            self.port.stats.count_command(name)
 
     def _on_window_done(self) -> None:
         window = self._window
@@ -417,6 +433,9 @@ class Connection(Client):
     def _run_alone(self, args: list[bytes]) -> None:
         name = args[0].lower()
         self._consume_next(name if name in LOCAL_NAMES or name in COMMANDS else b"unknown")
+        if self._parser.is_slice:
+            tally = self.tally = self.tally or Tally()
+            tally.is_last = not self._parser.has_more_slices()
         if name in _HTTP:
             self.port.clients.drop(self, "protocol")
             return
@@ -445,6 +464,12 @@ class Connection(Client):
         if isinstance(reply, Deferred):
             self.is_busy = True
             reply.future.add_done_callback(partial(self._on_command_done, reply))
+        elif self.tally is not None:
+            tally = self.tally
+            tally.add(reply)
+            if tally.is_last:
+                self.tally = None
+                self._reply(tally.reply)
         else:
             args, self._alone = self._alone, None
             if args is not None and self.account is not None and isinstance(reply, (Error, Encoded)):

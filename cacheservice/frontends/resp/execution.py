@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
@@ -11,16 +12,29 @@ from typing import Final, Protocol
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed
 from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
 from cacheservice.frontends.resp.errors import error_reply
+from cacheservice.frontends.resp.many_keys import DELETIONS, SLICED, Tally
 from cacheservice.frontends.resp.registry import find_local
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.database import how_to_colocate, key_of
 from cacheservice.resp.keys import BUSY_KEY, NO_SUCH_KEY, copy_replaces, has_tags
-from cacheservice.resp.protocol import OK, Encoded, Error, Reply, encode
+from cacheservice.resp.protocol import OK, SLICE_KEYS, Encoded, Error, Reply, encode
 from cacheservice.resp.slices import indivisible
 from cacheservice.resp.splitting import PART_BYTES, Split, may_split
-from cacheservice.resp.transaction import CrossSlot, build
+from cacheservice.resp.transaction import CrossSlot, build, next_request_id
 from cacheservice.rpc.server import ConnectionBudget, no_room
-from cacheservice.server.gateway import Caller, Deferred, Gateway, Transaction, TransactionResult, resolve
+from cacheservice.server.gateway import (
+    Caller,
+    Deferred,
+    Delete,
+    DeleteOutcome,
+    DeleteResult,
+    Gateway,
+    MaybeDeferred,
+    Result,
+    Transaction,
+    TransactionResult,
+    resolve,
+)
 
 RENAME_ATTEMPTS: Final = 5
 
@@ -60,10 +74,53 @@ async def run_commands(
     except CrossSlot:
         if watched or not may_split(commands):
             raise
+        args = commands[0]
+        if len(commands) == 1 and len(args) > SLICE_KEYS + 1 and args[0].lower() in SLICED:
+            starts = range(1, len(args), SLICE_KEYS)
+            return [await run_slices(session, ([args[0], *args[at : at + SLICE_KEYS]] for at in starts))]
         return await _run_split(session, Split(commands, session.database, session.gateway.colocation))
     for at in range(len(commands), len(response), 2):
         await reply_to(session, [b"publish", response[at], response[at + 1]])
     return [Encoded(reply) for reply in response[: len(commands)]]
+
+
+async def run_slices(session: Session, slices: Iterable[list[bytes]]) -> Reply:
+    """Executes slices of DEL or EXISTS, not atomically. Returns the number of keys, or the first error."""
+    tally = Tally()
+    for args in slices:
+        try:
+            if args[0].lower() in DELETIONS:
+                tally.add(await _delete(session, args[1:]))
+            else:
+                [reply] = await _run_split(
+                    session, Split([args], session.database, session.gateway.colocation)
+                )
+                encoded = encode(reply, session.version)
+                _check(encoded)
+                tally.add(int(encoded[1:]))
+        except (Error, CacheServiceError) as error:
+            tally.add(error_reply(error))
+    return tally.reply
+
+
+async def _delete(session: Session, names: list[bytes]) -> int:
+    """Unlike a transaction, a `Delete` has no completion record: after a failover, the count may be low."""
+
+    def begin() -> MaybeDeferred[list[Result]]:
+        deletes: list[Delete] = []
+        for name in names:
+            with suppress(Error):  # A key that is too long is missing.
+                deletes.append(Delete(key_of(session.database, name)))
+                deletes[-1].request_id = next_request_id()
+        return session.gateway.execute(session.caller, deletes, None) if deletes else []
+
+    count = 0
+    for result in await resolve(await session.turns.call(begin)):
+        if isinstance(result, CacheServiceError):
+            raise result
+        assert isinstance(result, DeleteResult)
+        count += result.outcome is DeleteOutcome.DELETED
+    return count
 
 
 async def reply_to(session: Session, args: list[bytes]) -> Reply:

@@ -1,6 +1,8 @@
 """Redis's pub/sub commands. A channel is the topic of the same name, in every database.
 
 RESP cannot report lost messages. So at a gap the subscriber is disconnected, as it would be by Redis.
+
+The sharded commands use the same channels. A command's *kind* is the letter before SUBSCRIBE, if any.
 """
 
 from __future__ import annotations
@@ -26,17 +28,18 @@ INVALIDATIONS = b"__redis__:invalidate"
 """The channel of CLIENT TRACKING with REDIRECT. It is not a topic, and needs no right."""
 
 _NO_REPLY = Encoded(b"")
-_WHILE_SUBSCRIBED = ("subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset")
+_PLAIN, _PATTERN, _SHARD = b"", b"p", b"s"
+_SHARED = "Shard channels are the ordinary channels."
 _GAPS = "The connection is closed if messages may have been lost. No keyspace notifications."
 
 
 class _Subscription:
     """A connection's subscription to one channel or pattern."""
 
-    def __init__(self, owner: Subscriptions, name: bytes, is_pattern: bool) -> None:
+    def __init__(self, owner: Subscriptions, name: bytes, kind: bytes) -> None:
         self._connection = owner.connection
-        self._head = [b"pmessage", name] if is_pattern else [b"message"]
-        self._confirmation = Push([b"psubscribe" if is_pattern else b"subscribe", name, len(owner) + 1])
+        self._head = [b"pmessage", name] if kind == _PATTERN else [kind + b"message"]
+        self._confirmation = Push([kind + b"subscribe", name, owner.count(kind) + 1])
         self.has_answer = asyncio.Event()
         self.resources = ExitStack()
 
@@ -59,8 +62,8 @@ class Subscriptions:
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
-        self.channels: dict[bytes, _Subscription] = {}
-        self.patterns: dict[bytes, _Subscription] = {}
+        self._held: dict[bytes, dict[bytes, _Subscription]] = {_PLAIN: {}, _PATTERN: {}, _SHARD: {}}
+        """By kind and name."""
         connection.on_close.append(self._close)
 
     @staticmethod
@@ -70,15 +73,20 @@ class Subscriptions:
         return found
 
     def __len__(self) -> int:
-        return len(self.channels) + len(self.patterns)
+        return sum(map(len, self._held.values()))
 
-    async def add(self, name: bytes, is_pattern: bool) -> None:
+    def count(self, kind: bytes) -> int:
+        """Returns the number in a confirmation, for which Redis counts shard channels separately."""
+        shards = len(self._held[_SHARD])
+        return shards if kind == _SHARD else len(self) - shards
+
+    async def add(self, name: bytes, kind: bytes) -> None:
         """Subscribes, and confirms it as soon as every later message will arrive."""
-        connection, held = self.connection, self.patterns if is_pattern else self.channels
+        connection, held, is_pattern = self.connection, self._held[kind], kind == _PATTERN
         if name in held:
-            connection.push(Push([b"psubscribe" if is_pattern else b"subscribe", name, len(self)]))
+            connection.push(Push([kind + b"subscribe", name, self.count(kind)]))
             return
-        subscription = _Subscription(self, name, is_pattern)
+        subscription = _Subscription(self, name, kind)
         if name == INVALIDATIONS:
             subscription.on_begin()
         else:
@@ -97,28 +105,29 @@ class Subscriptions:
         except TimeoutError:  # Clients subscribe again after a lost connection, but not after an error.
             subscription.on_end("a node did not confirm the subscription")
 
-    def remove(self, names: list[bytes], is_pattern: bool) -> None:
+    def remove(self, names: list[bytes], kind: bytes) -> None:
         """Unsubscribes from the names, or from all if none is given, and confirms each."""
-        kind, held = (b"punsubscribe", self.patterns) if is_pattern else (b"unsubscribe", self.channels)
+        head, held = kind + b"unsubscribe", self._held[kind]
         if not (names or held):
-            self.connection.push(Push([kind, None, len(self)]))
+            self.connection.push(Push([head, None, self.count(kind)]))
         for name in names or list(held):
             if name in held:
                 held.pop(name).resources.close()
-            self.connection.push(Push([kind, name, len(self)]))
+            self.connection.push(Push([head, name, self.count(kind)]))
         if not self:
             self.connection.intercept = None
 
     def _close(self) -> None:
         self.connection.subscriptions = None
-        for subscription in (*self.channels.values(), *self.patterns.values()):
-            subscription.resources.close()
+        for held in self._held.values():
+            for subscription in held.values():
+                subscription.resources.close()
 
 
 def _execute_subscribed(connection: Connection, args: list[bytes]) -> Reply:
     """Executes a command of a RESP2 subscriber, which cannot tell most replies from messages."""
     name = (find_local(args) or lookup(args)).name
-    if name not in _WHILE_SUBSCRIBED:
+    if not name.endswith("subscribe") and name not in ("ping", "quit", "reset"):
         raise Error(
             f"ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
             "are allowed in this context"
@@ -132,31 +141,35 @@ def _topic(channel: bytes) -> str:
 
 @command("subscribe", -2, _GAPS)
 @command("psubscribe", -2, f"{_GAPS} Needs the right to read the text before the first wildcard.")
+@command("ssubscribe", -2, _SHARED)
 async def subscribe(connection: Connection, args: list[bytes]) -> Reply:
     for name in args[1:]:
         if connection.is_closed:
             break
-        await Subscriptions.of(connection).add(name, args[0].lower() == b"psubscribe")
+        await Subscriptions.of(connection).add(name, args[0].lower().removesuffix(b"subscribe"))
     return _NO_REPLY
 
 
 @command("unsubscribe", -1)
 @command("punsubscribe", -1)
+@command("sunsubscribe", -1, _SHARED)
 def unsubscribe(connection: Connection, args: list[bytes]) -> Reply:
-    Subscriptions.of(connection).remove(args[1:], args[0].lower() == b"punsubscribe")
+    Subscriptions.of(connection).remove(args[1:], args[0].lower().removesuffix(b"unsubscribe"))
     return _NO_REPLY
 
 
-@command("publish", 3, "At most 1 MiB. Messages of different channels may overtake each other.")
+@command("publish", 3, "At most 1 MiB.")
+@command("spublish", 3, _SHARED)
 def publish(connection: Connection, args: list[bytes]) -> Reply:
     topic, value = topics.message(PublishRequest(topic=_topic(args[1]), value=args[2]))
-    return connection.gateway.publish(connection.caller, topic, value, None)
+    return connection.gateway.publish(connection.caller, topic, value, None, connection.publisher)
 
 
 @command("pubsub|channels", -2)
+@command("pubsub|shardchannels", -2, _SHARED)
 async def pubsub_channels(connection: Connection, args: list[bytes]) -> Reply:
     if len(args) > 3:
-        raise wrong_arity("pubsub|channels")
+        raise wrong_arity(f"pubsub|{args[1].lower().decode()}")
     glob = Glob(args[2] if len(args) == 3 else b"*")
     counts, _ = await resolve(
         connection.gateway.count_subscribers(connection.caller, prefix_to_text(glob.prefix))
@@ -165,6 +178,7 @@ async def pubsub_channels(connection: Connection, args: list[bytes]) -> Reply:
 
 
 @command("pubsub|numsub", -2, "Needs the right to read the channels' common prefix.")
+@command("pubsub|shardnumsub", -2, _SHARED)
 async def pubsub_numsub(connection: Connection, args: list[bytes]) -> Reply:
     topics = [_topic(channel) for channel in args[2:]]
     prefix, last = min(topics, default=""), max(topics, default="")

@@ -18,10 +18,11 @@ WRITE: Final = 3
 _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
 _UNIT_MS: Final = {b"ex": 1_000, b"px": 1}
 _NO_ROWS: Final[list[Row]] = []
+_NO_ARGUMENTS: Final[list[bytes]] = []
 
 
 class Request:
-    """One command on its way to its keys' primary."""
+    """One command, or a pipeline on one key, on its way to its keys' primary."""
 
     def __init__(self, kind: int, keys: list[str]) -> None:
         self.kind = kind
@@ -32,6 +33,10 @@ class Request:
         self.rows = _NO_ROWS
         self.transaction: Transaction | None = None
         self.reply: bytes | None = None
+        self.args = _NO_ARGUMENTS
+        """The command, once it is in a window."""
+        self.parts: list[Request] | None = None
+        """The commands of a pipeline."""
 
 
 def request_of(
@@ -55,6 +60,16 @@ def request_of(
     transaction = build([args], version, database, None, colocation)
     request = Request(WRITE if transaction.writes else READ, transaction.keys)
     request.transaction = transaction
+    return request
+
+
+def pipeline_of(parts: list[Request], version: int, database: int) -> Request:
+    """Returns one request for commands on the same key, so that their writes are replicated together."""
+    if len(parts) == 1:
+        return parts[0]
+    request = Request(WRITE, parts[0].keys)
+    request.transaction = build([part.args for part in parts], version, database, is_pipeline=True)
+    request.parts = parts
     return request
 
 

@@ -17,6 +17,7 @@ from typing import cast
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.change_feed import ClusterFeed
 from cacheservice.frontends.resp.connection import Connection, Port
+from cacheservice.frontends.resp.many_keys import QueuedSlices
 from cacheservice.frontends.resp.pubsub import INVALIDATIONS
 from cacheservice.frontends.resp.registry import command
 from cacheservice.limits import MAX_BATCH
@@ -108,7 +109,14 @@ class Tracking:
             connection.intercept is not None and name not in (b"exec", b"discard")
         ):
             return execute()
+        if connection.tally is not None:  # Too many keys to look at.
+            if connection.tally.is_last:
+                self.has_opted = False
+                self.flush()
+            return execute()
         commands = connection.multi.commands if name == b"exec" else [args]
+        if any(isinstance(each, QueuedSlices) for each in commands):
+            self.flush()
         if any(each[0].lower() in (b"select", b"client") for each in commands[:-1]):
             self.flush()  # They change which keys would have to be tracked.
         reads, writes = self._keys_in(commands)

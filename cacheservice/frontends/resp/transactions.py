@@ -2,6 +2,7 @@
 
 The queued commands on keys become one transaction, and the others run after its commit. A command that
 affects later ones, such as SELECT or FLUSHDB, ends a stage: the commands after it are another transaction.
+So does a DEL of more keys than a transaction can have.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.frontends.resp.connection import Connection
-from cacheservice.frontends.resp.execution import reply_to, run_commands, versions_of
+from cacheservice.frontends.resp.execution import reply_to, run_commands, run_slices, versions_of
 from cacheservice.frontends.resp.long_commands import finish_array
+from cacheservice.frontends.resp.many_keys import QueuedSlices
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, command, find_local
 from cacheservice.frontends.resp.scripts import with_source
 from cacheservice.limits import MAX_BATCH
@@ -39,7 +41,10 @@ _QUEUED: Final = Status("QUEUED")
 _OMITTED: Final = Error("ERR the command has run, but the replies exceed max_message_bytes")
 _IMMEDIATE: Final = (b"exec", b"discard", b"quit", b"reset")
 _FORBIDDEN: Final = (b"multi", b"watch", b"hello", b"auth")
-_INDEPENDENT: Final = (b"publish", b"ping", b"echo", b"time", b"info", b"client", b"script", b"unwatch")
+_INDEPENDENT: Final = (
+    *(b"publish", b"spublish"),
+    *(b"ping", b"echo", b"time", b"info", b"client", b"script", b"unwatch"),
+)
 """Commands of the front end that need not run before the later commands on keys."""
 
 
@@ -76,7 +81,13 @@ def _enqueue_command(connection: Connection, args: list[bytes]) -> Reply:
             raise Error(f"ERR Command '{found.name}' not allowed inside a transaction")
         if len(state.commands) >= MAX_QUEUED:
             raise Error(f"ERR a transaction must have at most {MAX_QUEUED} commands")
-        if not state.has_failed:
+        if not state.has_failed and connection.tally is not None:
+            if connection.tally.reply is None:
+                state.commands.append(QueuedSlices(args))
+            queued = state.commands[-1]
+            assert isinstance(queued, QueuedSlices)
+            state.charge(queued.add(args) + ARGUMENT_OVERHEAD)
+        elif not state.has_failed:
             state.charge(sum(map(len, args)) + ARGUMENT_OVERHEAD * (len(args) + 1))
             state.commands.append(args)
     except Error:
@@ -116,6 +127,9 @@ def _leave(connection: Connection, name: str) -> None:
 
 
 def _has_keys(args: list[bytes]) -> bool:
+    """Whether the command is a part of its stage's transaction."""
+    if isinstance(args, QueuedSlices):
+        return False
     name = args[0].lower()
     return name not in LOCAL_NAMES or name in SCRIPT_COMMANDS or name in BLOCKING_COMMANDS
 
@@ -131,6 +145,9 @@ def _stages(commands: list[list[bytes]]) -> list[list[list[bytes]]]:
 
 async def _run(connection: Connection, stages: list[list[list[bytes]]], watched: dict[str, int]) -> Reply:
     parts = [list(filter(_has_keys, stage)) for stage in stages]
+    sliced: list[list[bytes]] = [args for stage in stages for args in stage if isinstance(args, QueuedSlices)]
+    if sliced and (watched or not may_split([*sliced, *[args for part in parts for args in part]])):
+        raise Error(f"EXECABORT Transaction discarded, because a command has more than {MAX_BATCH} keys.")
     if any(parts[1:]):
         _check_stages(connection, parts, watched)
     if watched and not parts[0] and await versions_of(connection, watched) != watched:
@@ -143,7 +160,10 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
             return NULL_ARRAY
         remaining = iter(committed)
         for args in stage:
-            reply = next(remaining) if _has_keys(args) else await reply_to(connection, args)
+            if isinstance(args, QueuedSlices):
+                reply = await run_slices(connection, args.slices())
+            else:
+                reply = next(remaining) if _has_keys(args) else await reply_to(connection, args)
             encoded = encode(reply, connection.version)
             room -= len(encoded)
             replies.append(Encoded(encoded) if room >= 0 else _OMITTED)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Final, TypeAlias, TypeVar
 
@@ -63,19 +64,26 @@ def composed(first: list[Part], second: list[Part]) -> list[Part] | None:
     """Returns the parts of two successive edits in terms of the original value; None if they are too many."""
     if len(first) * len(second) > _MAX_COMPOSED:
         return None
+    offsets = [0]
+    for part in first:
+        offsets.append(offsets[-1] + (len(part) if isinstance(part, bytes) else part[1] - part[0]))
     parts: list[Part] = []
     for wanted in second:
         if isinstance(wanted, bytes):
-            parts.append(wanted)
-            continue
-        offset = 0
-        for part in first:
-            size = len(part) if isinstance(part, bytes) else part[1] - part[0]
-            start, end = max(0, wanted[0] - offset), min(size, wanted[1] - offset)
-            if start < end:
-                parts.append(part[start:end] if isinstance(part, bytes) else (part[0] + start, part[0] + end))
-            offset += size
+            if wanted:
+                parts.append(wanted)
+        elif wanted[0] < wanted[1]:
+            start, end = wanted
+            low, high = bisect_right(offsets, start) - 1, bisect_left(offsets, end) - 1
+            parts.append(_cut(first[low], start - offsets[low], min(end, offsets[low + 1]) - offsets[low]))
+            if low < high:
+                parts += first[low + 1 : high]
+                parts.append(_cut(first[high], 0, end - offsets[high]))
     return parts
+
+
+def _cut(part: Part, start: int, end: int) -> Part:
+    return part[start:end] if isinstance(part, bytes) else (part[0] + start, part[0] + end)
 
 
 class Patch:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from random import Random
 from typing import Any
@@ -14,6 +15,7 @@ from cacheservice.limits import MAX_BATCH, MAX_COMBINED_BYTES
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub.backlog import (
+    NO_POSITION,
     Delivery,
     DeliveryMemory,
     MessagePosition,
@@ -51,6 +53,16 @@ class Session:
         self.is_open = True
         self.has_deliveries = asyncio.Event()
         self.queue = SessionQueue(self.has_deliveries.set, memory)
+        self.accepted: dict[Source, MessagePosition] = {}
+        """For each interest, the position of the last delivery that the node has accepted."""
+        self.progress = asyncio.Event()
+        """Is set when a result of `lacks` may have changed. Clear it before waiting."""
+
+    def lacks(self, source: Source, position: MessagePosition) -> bool:
+        """Whether deliveries up to the position are still on their way."""
+        accepted = self.accepted.get(source, NO_POSITION)
+        has_arrived = accepted.epoch == position.epoch and accepted.sequence >= position.sequence
+        return source in self.interests and not has_arrived
 
 
 class Numbering:
@@ -146,6 +158,28 @@ class TopicPrimary:
                 subscribers += numbering.send(pattern, value, topic)
         self._mark_unreported(topic)
         return subscribers
+
+    async def flush(self, topic: str, timeout_ms: int) -> None:
+        """Waits, up to the timeout, until the subscribed nodes have the topic's messages so far."""
+        numberings: dict[Source, Numbering] = {
+            pattern: numbering
+            for pattern, (numbering, matches) in self._patterns.items()
+            if topic.startswith(pattern.prefix) and matches(topic)
+        }
+        if topic in self._topics:
+            numberings[topic] = self._topics[topic]
+        awaited = [
+            (session, source, numbering.position)
+            for source, numbering in numberings.items()
+            for session in numbering.sessions
+            if session.node_id not in self._peers.unreachable
+        ]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_ms / 1_000):
+                for session, source, position in awaited:
+                    while session.lacks(source, position):
+                        session.progress.clear()
+                        await session.progress.wait()
 
     def subscribe(
         self, node_id: str, number: int, interests: Sequence[Interest], *, is_new: bool
@@ -244,6 +278,8 @@ class TopicPrimary:
     def _remove_interest(self, session: Session, topic: Source) -> None:
         if session.interests.pop(topic, None) is None:
             return
+        session.accepted.pop(topic, None)
+        session.progress.set()
         numbering = self._topics[topic] if isinstance(topic, str) else self._patterns[topic][0]
         del numbering.sessions[session]
         if not (numbering.sessions or isinstance(topic, str)):
@@ -265,6 +301,10 @@ class TopicPrimary:
             if deliveries:
                 if not await self._deliver(session, deliveries):
                     break
+                for delivery in deliveries:
+                    if delivery.topic in session.interests:
+                        session.accepted[delivery.topic] = delivery.position
+                session.progress.set()
                 continue
             session.has_deliveries.clear()
             try:

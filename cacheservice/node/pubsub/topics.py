@@ -26,6 +26,19 @@ POSITION_BYTES = 200
 SUBSCRIBE_MS = 1_000
 """Timeout of a subscription request to another node, unless the forward timeout is longer."""
 WRONG_OWNER_PAUSE_MS = 50
+FLUSH_MS = 1_000
+"""Time for which a `Publisher` waits until the subscribed nodes have its earlier messages."""
+
+
+class Publisher:
+    """A caller whose messages arrive in their order even if their topics differ. It sends one at a time.
+
+    Each owner delivers on its own. So before a message takes another way than the last, that one is flushed.
+    """
+
+    def __init__(self) -> None:
+        self.unflushed: tuple[str, str] | None = None
+        """The owner and the topic of the messages that may still be on their way to subscribers."""
 
 
 class Topics:
@@ -91,26 +104,32 @@ class Topics:
             self.primary.ring_changed()
             self.subscriptions.ring_changed()
 
-    def publish(self, topic: str, value: bytes, timeout_ms: int) -> Coroutine[Any, Any, int]:
+    def publish(
+        self, topic: str, value: bytes, timeout_ms: int, publisher: Publisher | None = None
+    ) -> Coroutine[Any, Any, int]:
         """Publishes a message. Returns the number of subscribers that it was queued for.
 
         Raises OutcomeUnknown if the owner did not respond, so that subscribers may or may not get it.
         The attempt has expired by then, and cannot follow the caller's next request.
         """
-        return self._publish(topic, value, self._clock.now_ms() + timeout_ms)
+        return self._publish(topic, value, self._clock.now_ms() + timeout_ms, publisher or Publisher())
 
-    async def _publish(self, topic: str, value: bytes, deadline: int) -> int:
+    async def _publish(self, topic: str, value: bytes, deadline: int, publisher: Publisher) -> int:
         unreachable: set[str] = set()
         while True:
             owner = self._owner(topic, unreachable)
+            if publisher.unflushed is not None and publisher.unflushed != (owner, topic):
+                await self._flush(*publisher.unflushed, deadline)
+                publisher.unflushed = None
             if self._clock.now_ms() >= deadline:
                 raise DeadlineExceeded("the deadline passed before the message could be published")
             try:
                 if owner == self._peers.node_id:
-                    return self.primary.publish(topic, value)
-                left = attempt_ms(deadline - self._clock.now_ms(), self._forward_timeout_ms, len(value))
-                expires_at = self._clock.now_ms() + left
-                return await self._transport.publish(owner, topic, value, timeout_ms=left)
+                    subscribers = self.primary.publish(topic, value)
+                else:
+                    left = attempt_ms(deadline - self._clock.now_ms(), self._forward_timeout_ms, len(value))
+                    expires_at = self._clock.now_ms() + left
+                    subscribers = await self._transport.publish(owner, topic, value, timeout_ms=left)
             except PeerUnreachable as failure:
                 self._peers.failed(failure, left)
                 if failure.maybe_executed:
@@ -123,6 +142,21 @@ class Topics:
                 if self._clock.now_ms() + WRONG_OWNER_PAUSE_MS >= deadline:
                     raise
                 await asyncio.sleep(WRONG_OWNER_PAUSE_MS / 1_000)
+            else:
+                if subscribers:
+                    publisher.unflushed = owner, topic
+                return subscribers
+
+    async def _flush(self, owner: str, topic: str, deadline: int) -> None:
+        """Gives up after a while, so that a node that hangs does not stop the publisher."""
+        timeout_ms = max(1, min(2 * FLUSH_MS, (deadline - self._clock.now_ms()) // 2))
+        if owner == self._peers.node_id:
+            await self.primary.flush(topic, timeout_ms // 2)
+        elif owner not in self._peers.unreachable:
+            try:
+                await self._transport.flush(owner, topic, timeout_ms=timeout_ms)
+            except PeerUnreachable as failure:
+                self._peers.failed(failure, timeout_ms)
 
     @contextmanager
     def subscribed(

@@ -30,6 +30,10 @@ class TopicTransport(Protocol):
         """
         ...
 
+    async def flush(self, node_id: str, topic: str, *, timeout_ms: int) -> None:
+        """Calls `TopicPrimary.flush` on the node, with half of the timeout."""
+        ...
+
     async def subscribe(
         self, node_id: str, session: int, interests: Sequence[Interest], *, is_new: bool, timeout_ms: int
     ) -> list[str] | None:

@@ -85,6 +85,7 @@ class Keyspace:
         self._stored_bytes = 0
         self._shard = shard
         self._operation = operation
+        self._may_read = True
 
     def kind(self, key: str) -> str:
         """Returns value, sorted_set, hash, list or set; "" for a missing key."""
@@ -129,7 +130,7 @@ class Keyspace:
         """
         self.check_value_size(len(value))
         head = Entry(b"", 0, self.now, load_ms=expiry.implicit_load_ms(self._shard, key))
-        if ttl_ms and (exact or key in self._operation.reads):
+        if ttl_ms and (exact or (self._may_read and key in self._operation.reads)):
             head.expires = self._exact_expiry(key, ttl_ms)
             if head.load_ms:  # A loaded value and no lock: Django's get_or_set writes conditionally.
                 head.stale_ms = self._shard.namespaces.of(key).stale_ms
@@ -253,6 +254,20 @@ class Keyspace:
     def report_script_error(self, args: list[bytes], text: str) -> None:
         if self._shard.on_script_error is not None:
             self._shard.on_script_error(args, text)
+
+    def begin_command(self, reads: bool) -> bool:
+        """Lets the next command on the only key behave as if the earlier ones were committed.
+
+        Returns False if they must be, because a deletion opens the key's settle window only then.
+        """
+        self._may_read, key = reads, self._operation.key
+        item = self.staged.get(key)
+        if item is None or item.kind:
+            return True
+        if self._shard.settling.covers(key):
+            return False
+        self.source_version = 0
+        return True
 
     def savepoint(self) -> dict[str, Item | None]:
         """Begins a nested transaction. Pass the result to `release` at its end."""

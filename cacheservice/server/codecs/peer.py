@@ -135,6 +135,7 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
         case Transaction():
             sent, transaction = operation.request, message.transaction
             transaction.protocol_version, transaction.database = sent.version, sent.database
+            transaction.is_pipeline = sent.is_pipeline
             for args in sent.commands:
                 transaction.commands.add(arguments=args)
             for watched, version in sent.watched.items():
@@ -279,7 +280,9 @@ def _transaction(request: peer_pb2.Transaction, bounds: Bounds) -> Transaction:
     try:
         if not bounds.allows_scripts and any(args[0].lower() in SCRIPT_COMMANDS for args in commands):
             raise Error(DISABLED)
-        operation = build(commands, request.protocol_version, request.database, watched)
+        operation = build(
+            commands, request.protocol_version, request.database, watched, None, request.is_pipeline
+        )
     except Error as error:
         raise InvalidArgument.of("commands", "valid on the key's primary", ascii(error.text)) from None
     if operation.reach is not None:

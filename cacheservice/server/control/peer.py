@@ -8,6 +8,7 @@ from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.transport import OfferKind
+from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import (
     Context,
@@ -45,7 +46,7 @@ class PeerServicer:
         gateway: Gateway,
         cluster_scan: ClusterScan,
         exports: ClusterExport,
-        topics: Callable[[peer_pb2.TopicsRequest, str], peer_pb2.TopicsResponse],
+        topics: Callable[[peer_pb2.TopicsRequest, str, int], MaybeDeferred[peer_pb2.TopicsResponse]],
         access: Access,
         budget: MemoryBudget,
         observe: Callable[[Any], Callable[[Any, Any], MaybePending]],

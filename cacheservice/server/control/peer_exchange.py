@@ -116,7 +116,7 @@ class PeerExchange:
         settings: Settings,
         bounds: Bounds,
         gateway: Gateway,
-        topics: Callable[[peer_pb2.TopicsRequest, str], peer_pb2.TopicsResponse],
+        topics: Callable[[peer_pb2.TopicsRequest, str, int], MaybeDeferred[peer_pb2.TopicsResponse]],
     ) -> None:
         self.calls: dict[str, Call] = {}
         """The table of calls, by their field in the envelope."""
@@ -382,7 +382,8 @@ class PeerExchange:
     def topics(self, request: _Request, header: _Header, _stream: IncomingStream) -> MaybePending:
         if request.topics.HasField("publish"):
             _time_left(request, request.timeout_ms)  # Refuses late messages.
-        return self._serialize(request, _Response(topics=self._topics(request.topics, header.from_node)))
+        result = self._topics(request.topics, header.from_node, request.timeout_ms)
+        return self._respond(request, result, lambda response: _Response(topics=response))
 
     def _respond(
         self,

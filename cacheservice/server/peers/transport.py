@@ -284,6 +284,9 @@ class GrpcTopicTransport:
             raise from_status(done.error)
         return int(done.subscribers)
 
+    async def flush(self, node_id: str, topic: str, *, timeout_ms: int) -> None:
+        await self._call_unbatched(node_id, timeout_ms, flush=topic)
+
     async def subscribe(
         self, node_id: str, session: int, interests: Sequence[Interest], *, is_new: bool, timeout_ms: int
     ) -> list[str] | None:

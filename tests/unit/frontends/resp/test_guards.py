@@ -93,6 +93,18 @@ async def test_a_token_gives_its_rights_until_reset(guarded: RedisCluster, tls: 
     assert await redis.until_closed() == ["ERR Protocol error: invalid bulk length"]
 
 
+async def test_a_forbidden_command_fails_no_other_on_its_key(
+    guarded: RedisCluster, tls: ssl.SSLContext, tmp_path: Path
+) -> None:
+    redis = await guarded.connect(ssl=tls)
+    put(tmp_path / "access.toml", (NODES + APPLICATIONS.replace('write = ["web:"]', 'write = [""]')).encode())
+    await redis("AUTH web")
+    await until(lambda: guarded.servers["n1"]._access._lookup((), "Bearer web").write.allows("k"))
+    replies = await redis.pipeline("RPUSH k a", "RPUSH k b", "LPOP k", "RPUSH k c")
+    assert replies.pop(2).startswith("NOPERM")
+    assert replies == [1, 2, 3]
+
+
 async def test_only_clients_with_valid_credentials_stay(
     guarded: RedisCluster, tls: ssl.SSLContext, tmp_path: Path
 ) -> None:

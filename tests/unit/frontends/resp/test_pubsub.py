@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import pytest
+
 from cacheservice import Client, TopicMessage
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
@@ -47,6 +49,39 @@ async def test_a_resp2_subscriber_may_only_manage_its_subscriptions(redis: Redis
         None,
         b"RESET",
         0,
+    ]
+
+
+async def test_the_messages_of_one_connection_keep_their_order_across_channels(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("cacheservice.node.pubsub.topics.FLUSH_MS", 60_000)
+    async with redis_cluster(3, default_timeout_seconds=60) as cluster:
+        named, pattern, writer = [await cluster.connect(node) for node in cluster.servers]
+        rooms = [f"room:{number}" for number in range(8)]
+        await named.pipeline(*[f"SUBSCRIBE {room}" for room in rooms])
+        await pattern("PSUBSCRIBE room:*")
+        messages = [b"%d" % number for number in range(120)]
+        commands = [["PUBLISH", rooms[at * 2 // 3 % 8], each] for at, each in enumerate(messages)]
+        assert await writer.pipeline(*commands) == [2] * len(messages)
+        for reader in (named, pattern):
+            assert [(await reader.receive())[-1] for _ in messages] == messages
+
+
+async def test_the_sharded_commands_have_their_own_replies(cluster: RedisCluster, redis: RedisClient) -> None:
+    assert await redis.pipeline("SUBSCRIBE a", "SSUBSCRIBE b", "PSUBSCRIBE c*") == [
+        [b"subscribe", b"a", 1],
+        [b"ssubscribe", b"b", 1],
+        [b"psubscribe", b"c*", 2],
+    ]
+    other = await cluster.connect()
+    replies = await other.pipeline("SPUBLISH b hi", "PUBSUB SHARDCHANNELS b*", "PUBSUB SHARDNUMSUB b")
+    assert replies == [1, [b"b"], [b"b", 1]]
+    assert await redis.receive() == [b"smessage", b"b", b"hi"]
+    assert await redis.pipeline("SUNSUBSCRIBE", "SUNSUBSCRIBE", "PING") == [
+        [b"sunsubscribe", b"b", 0],
+        [b"sunsubscribe", None, 0],
+        [b"pong", b""],
     ]
 
 

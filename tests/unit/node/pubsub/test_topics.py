@@ -10,7 +10,7 @@ import pytest
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.node.pubsub import primary as owner
 from cacheservice.node.pubsub.backlog import MessagePosition
-from cacheservice.node.pubsub.topics import Topics
+from cacheservice.node.pubsub.topics import Publisher, Topics
 from tests.simulation.topics import TopicNode, TopicWorld
 from tests.simulation.virtual_time import run
 
@@ -42,6 +42,28 @@ def test_topics_without_subscribers_are_forgotten_in_the_end(monkeypatch: pytest
             assert [delivery.value for delivery in subscriber.queue.take(1 << 20)] == [None, b"1"]
 
     on_one_node(work)
+
+
+def test_a_publisher_waits_only_when_its_topic_changes() -> None:
+    async def story() -> None:
+        world = TopicWorld(1, 2)
+        await world.until_whole(30)
+        here, there = [node.topics for node in world.nodes.values() if isinstance(node, TopicNode)]
+        assert here is not None
+        assert there is not None
+        first, second = [name for name in "abcdefghijklmnop" if here._owner(name, set()) == "n1"][:2]
+        publisher = Publisher()
+        with there.subscribed(first, (), lambda: None) as subscriber:
+            await asyncio.sleep(1)
+            subscriber.queue.clear()
+            for value in (b"1", b"2"):
+                await here.publish(first, value, 5_000, publisher)
+            assert not subscriber.queue.take(1 << 20)
+            await here.publish(second, b"3", 5_000, publisher)
+            assert [each.value for each in subscriber.queue.take(1 << 20)] == [b"1", b"2"]
+        world.stop()
+
+    run(story())
 
 
 def test_who_comes_from_a_node_that_was_ahead_gets_nothing_twice() -> None:
