@@ -5,11 +5,10 @@ Typed values: sorted sets, hashes, lists and sets, which change without being re
 
 The conventions of cache.proto hold here, too. In addition:
   - A collection is one entry of the cache. It expires, is evicted, listed by Scan, and removed by Delete, by
-    its tags and by its prefix as any other. Its size in bytes is at most the setting max_collection_bytes, and
-    it has at most 100,000 members, fields or elements. A write beyond that ends with RESOURCE_EXHAUSTED,
-    reason COLLECTION_TOO_LARGE, and changes nothing.
+    its tags and by its prefix as any other. It may grow to the memory that its namespace has on a node. A write
+    beyond that ends with RESOURCE_EXHAUSTED, reason NAMESPACE_FULL, and changes nothing.
   - Members and the names of fields are UTF-8 text of 1 to 3,072 bytes. Elements of lists and the values of
-    fields are 0 bytes to max_collection_bytes.
+    fields are 0 bytes to max_value_bytes.
   - An empty collection does not exist: removing the last member removes the entry, and so does the expiry of
     the last field of a hash.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
@@ -21,8 +20,13 @@ The conventions of cache.proto hold here, too. In addition:
     it also removes an entry that says that the key is absent.
   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
     response reveals the members, fields or elements that were there.
-  - A request lists at most 10,000 members, fields or elements, and so does a response, except for one with all fields
-    of a hash, or to a request with `unlimited`. A response that its limit has cut says so in `has_more`.
+  - A request lists at most 10,000 members, fields or elements.
+  - A page has at most 10,000 of them, and at most 2 MiB unless it has only one. It may therefore be shorter than
+    its limit: only `has_more` or `next` tells whether more follow.
+  - A whole read is a request with `unlimited`, or for all or the named fields of a hash. It is never cut. Beyond
+    100,000 elements or max_message_bytes, it ends with RESOURCE_EXHAUSTED, reason COLLECTION_TOO_LARGE.
+  - So does a write that would remove more than 10,000 members of a sorted set by rank, score or `keep_` bound,
+    unless fewer than 10,000 remain. It changes nothing; use the `limit` of SortedSetRemove.
   - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
     no collection.
 """
@@ -549,10 +553,15 @@ class SortedSetRemoveRequest(_message.Message):
     SCORES_FIELD_NUMBER: _builtins.int
     HIGHEST_FIRST_FIELD_NUMBER: _builtins.int
     TERMS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     highest_first: _builtins.bool
     """True: ranks count from the highest score."""
+    limit: _builtins.int
+    """Not 0: remove only the first this many members of the range, up to 10,000. To remove a range of any length,
+    repeat the request until `removed` is less. Must be 0 with `members`.
+    """
     @_builtins.property
     def members(self) -> Global___Names:
         """Members by name."""
@@ -578,10 +587,11 @@ class SortedSetRemoveRequest(_message.Message):
         scores: Global___ScoreRange | None = ...,
         highest_first: _builtins.bool = ...,
         terms: Global___CollectionTerms | None = ...,
+        limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "ranks", b"ranks", "scores", b"scores", "terms", b"terms", "which", b"which"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["highest_first", b"highest_first", "key", b"key", "members", b"members", "ranks", b"ranks", "scores", b"scores", "terms", b"terms", "which", b"which"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["highest_first", b"highest_first", "key", b"key", "limit", b"limit", "members", b"members", "ranks", b"ranks", "scores", b"scores", "terms", b"terms", "which", b"which"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_which: _TypeAlias = _typing.Literal["members", "ranks", "scores"]  # noqa: Y015
     _WhichOneofArgType_which: _TypeAlias = _typing.Literal["which", b"which"]  # noqa: Y015
@@ -630,6 +640,7 @@ class SortedSetRangeRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     RANKS_FIELD_NUMBER: _builtins.int
     SCORES_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
     HIGHEST_FIRST_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
@@ -639,6 +650,11 @@ class SortedSetRangeRequest(_message.Message):
     FOR_COPY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
+    after: _builtins.str
+    """A page of the members that come after this one in the order of their bytes: empty, and then the last one of
+    the page before. Unlike ranks, this finds each member that stays in the set once, however scores change.
+    Excludes highest_first, offset and unlimited.
+    """
     highest_first: _builtins.bool
     """True: in the order of falling scores."""
     offset: _builtins.int
@@ -650,7 +666,7 @@ class SortedSetRangeRequest(_message.Message):
     without_scores: _builtins.bool
     """True: leave the scores out of the response."""
     unlimited: _builtins.bool
-    """True: the whole range, however long. `limit` must be 0, and values_under absent."""
+    """True: a whole read instead of a page. A `limit` of 0 then means none, and excludes values_under."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
     @_builtins.property
@@ -667,6 +683,7 @@ class SortedSetRangeRequest(_message.Message):
         key: _builtins.str = ...,
         ranks: Global___RankRange | None = ...,
         scores: Global___ScoreRange | None = ...,
+        after: _builtins.str = ...,
         highest_first: _builtins.bool = ...,
         offset: _builtins.int = ...,
         limit: _builtins.int = ...,
@@ -675,13 +692,13 @@ class SortedSetRangeRequest(_message.Message):
         unlimited: _builtins.bool = ...,
         for_copy: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "ranks", b"ranks", "scores", b"scores", "values_under", b"values_under", "which", b"which"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "after", b"after", "ranks", b"ranks", "scores", b"scores", "values_under", b"values_under", "which", b"which"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "for_copy", b"for_copy", "highest_first", b"highest_first", "key", b"key", "limit", b"limit", "offset", b"offset", "ranks", b"ranks", "scores", b"scores", "unlimited", b"unlimited", "values_under", b"values_under", "which", b"which", "without_scores", b"without_scores"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "after", b"after", "for_copy", b"for_copy", "highest_first", b"highest_first", "key", b"key", "limit", b"limit", "offset", b"offset", "ranks", b"ranks", "scores", b"scores", "unlimited", b"unlimited", "values_under", b"values_under", "which", b"which", "without_scores", b"without_scores"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__values_under: _TypeAlias = _typing.Literal["values_under"]  # noqa: Y015
     _WhichOneofArgType__values_under: _TypeAlias = _typing.Literal["_values_under", b"_values_under"]  # noqa: Y015
-    _WhichOneofReturnType_which: _TypeAlias = _typing.Literal["ranks", "scores"]  # noqa: Y015
+    _WhichOneofReturnType_which: _TypeAlias = _typing.Literal["ranks", "scores", "after"]  # noqa: Y015
     _WhichOneofArgType_which: _TypeAlias = _typing.Literal["which", b"which"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__values_under) -> _WhichOneofReturnType__values_under | None: ...
@@ -720,7 +737,7 @@ Global___MemberError: _TypeAlias = MemberError  # noqa: Y015
 
 @_typing.final
 class SortedSetRangeResponse(_message.Message):
-    """Members in the order of their scores."""
+    """Members in the order of their scores or, with `after`, of their bytes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -736,9 +753,9 @@ class SortedSetRangeResponse(_message.Message):
     COPY_TERMS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
-    """True: the limit has cut the response, and more members of the range follow."""
+    """True: more members of the range follow."""
     matching: _builtins.int
-    """How many members are in the range, without offset and limit."""
+    """How many members are in the range, without offset and limit; 0 with `after`."""
     size: _builtins.int
     """How many the sorted set has; 0 when it does not exist."""
     version: _builtins.int
@@ -1006,25 +1023,35 @@ class HashGetRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
+    after: _builtins.str
+    """Not empty: a page of the fields that come after this name, which is the `next` of the page before. The pages
+    have each field that stays in the hash once. Excludes `names`.
+    """
+    limit: _builtins.int
+    """Not 0: a page of at most this many fields, up to 10,000. With `after`, 0 means 10,000. Excludes `names`."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Their names, at most 10,000; none means all fields."""
+        """Their names, at most 10,000; none means all fields, or a page of them."""
 
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        after: _builtins.str = ...,
+        limit: _builtins.int = ...,
         for_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_copy", b"for_copy", "key", b"key", "names", b"names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "for_copy", b"for_copy", "key", b"key", "limit", b"limit", "names", b"names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1039,12 +1066,15 @@ class HashGetResponse(_message.Message):
     FIELDS_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
     COPY_TERMS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     size: _builtins.int
     """How many fields the hash has; 0 when it does not exist."""
     version: _builtins.int
     """Its version; 0 when it does not exist."""
+    next: _builtins.str
+    """The `after` of the next page; empty at the end. Where fields have expired, a page before the end may be empty."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -1061,12 +1091,13 @@ class HashGetResponse(_message.Message):
         fields: _abc.Iterable[Global___HashField] | None = ...,
         size: _builtins.int = ...,
         version: _builtins.int = ...,
+        next: _builtins.str = ...,
         copy_terms: Global___CopyTerms | None = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "fields", b"fields", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "fields", b"fields", "next", b"next", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1291,13 +1322,11 @@ class ListPopRequest(_message.Message):
     AT_FRONT_FIELD_NUMBER: _builtins.int
     TERMS_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
-    WAIT_MS_FIELD_NUMBER: _builtins.int
-    WAIT_ONLY_FIELD_NUMBER: _builtins.int
-    WAITED_MS_FIELD_NUMBER: _builtins.int
+    SHARES_RESPONSE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     count: _builtins.int
-    """Maximum number of elements, 1 to 10,000; 0 means 1."""
+    """Maximum number of elements, 1 to 10,000; 0 means 1. A pop takes at most 1 MiB, or one larger element."""
     at_front: _builtins.bool
     """True: from the front. False: from the end."""
     max_bytes: _builtins.int
@@ -1309,17 +1338,10 @@ class ListPopRequest(_message.Message):
     With 512 KiB added, it limits all later responses on the stream too. If an earlier one was larger, the batch is
     refused with INVALID_ARGUMENT.
     """
-    wait_ms: _builtins.int
-    """Milliseconds to wait for an element; 0 for not at all. The wait also ends shortly before the call's deadline, and
-    with reason NOT_READY when the node stops. Waiters are served in the order of their arrival, and conditions are
-    checked when there is an element. Not allowed in a batch, nor with a request id unless `wait_only` is set.
+    shares_response: _builtins.bool
+    """True: an element above 1 MiB stays in the list, and the error has the reason ANSWER_TOO_LARGE. A node that passes
+    a batch on sets this in all pops but the first, so that it knows how much room they need.
     """
-    wait_only: _builtins.bool
-    """With `wait_ms`. True: removes nothing, and sets `is_due` once it is the caller's turn. The next waiter is then held
-    back for up to 250 ms, for a ListPop without `wait_ms`. Unlike one call that waits and pops, both can be retried.
-    """
-    waited_ms: _builtins.int
-    """With `wait_ms`: milliseconds that the caller has waited in earlier calls, so that it keeps its place."""
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
         """Time to live, conditions and request id."""
@@ -1332,13 +1354,11 @@ class ListPopRequest(_message.Message):
         at_front: _builtins.bool = ...,
         terms: Global___CollectionTerms | None = ...,
         max_bytes: _builtins.int = ...,
-        wait_ms: _builtins.int = ...,
-        wait_only: _builtins.bool = ...,
-        waited_ms: _builtins.int = ...,
+        shares_response: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "count", b"count", "key", b"key", "max_bytes", b"max_bytes", "terms", b"terms", "wait_ms", b"wait_ms", "wait_only", b"wait_only", "waited_ms", b"waited_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "count", b"count", "key", b"key", "max_bytes", b"max_bytes", "shares_response", b"shares_response", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1355,14 +1375,11 @@ class ListPopResponse(_message.Message):
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
-    IS_DUE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     ttl_seconds: _builtins.float
     """Seconds that the list had left to live; 0 for no limit. With `tags`, it lets a caller push elements back."""
     has_more: _builtins.bool
-    """True if max_bytes kept some of the requested elements in the list."""
-    is_due: _builtins.bool
-    """With `wait_only`: true if the caller should pop now, false if the time has passed."""
+    """True if their size kept some of the requested elements in the list."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -1385,12 +1402,11 @@ class ListPopResponse(_message.Message):
         ttl_seconds: _builtins.float = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
         has_more: _builtins.bool = ...,
-        is_due: _builtins.bool = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "has_more", b"has_more", "is_due", b"is_due", "ring_epoch", b"ring_epoch", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "has_more", b"has_more", "ring_epoch", b"ring_epoch", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1414,7 +1430,7 @@ class ListRangeRequest(_message.Message):
     count: _builtins.int
     """Maximum number of elements, up to 10,000; 0 means 10,000."""
     unlimited: _builtins.bool
-    """True: all elements from `first` on, however many. `count` must be 0."""
+    """True: a whole read instead of a page. A `count` of 0 then means all elements from `first` on."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
     def __init__(
@@ -1447,7 +1463,7 @@ class ListRangeResponse(_message.Message):
     COPY_TERMS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
-    """True: the limit has cut the response, and more elements follow."""
+    """True: more elements follow."""
     size: _builtins.int
     """How many elements the list has; 0 when it does not exist."""
     version: _builtins.int
@@ -1704,7 +1720,7 @@ class SetMembersRequest(_message.Message):
     limit: _builtins.int
     """Maximum number of members, up to 10,000; 0 means 10,000."""
     at_random: _builtins.bool
-    """True: members that are chosen at random, none twice. `after` must be empty."""
+    """True: a whole read of members that are chosen at random, none twice. `after` must be empty."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
     def __init__(
@@ -1737,7 +1753,7 @@ class SetMembersResponse(_message.Message):
     COPY_TERMS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
-    """True: the limit has cut the response, and more members follow."""
+    """True: more members follow."""
     size: _builtins.int
     """How many members the set has; 0 when it does not exist."""
     version: _builtins.int
@@ -1772,7 +1788,10 @@ Global___SetMembersResponse: _TypeAlias = SetMembersResponse  # noqa: Y015
 
 @_typing.final
 class SetCombineRequest(_message.Message):
-    """Sets to combine."""
+    """Sets to combine. Together they may have 100,000 members and max_message_bytes. An intersection takes larger sets
+    too, if the size of the smallest one times the number of the others is at most 10,000. Beyond that, the reason of
+    the error is COLLECTION_TOO_LARGE: combine the pages of SetMembers in the caller, with SetContains to intersect.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1806,7 +1825,7 @@ Global___SetCombineRequest: _TypeAlias = SetCombineRequest  # noqa: Y015
 
 @_typing.final
 class SetCombineResponse(_message.Message):
-    """The members of the combination."""
+    """The first page of the combination."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1817,7 +1836,7 @@ class SetCombineResponse(_message.Message):
     size: _builtins.int
     """How many there are without the limit."""
     has_more: _builtins.bool
-    """True: the limit has cut the response, and more members follow."""
+    """True: more members follow."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property

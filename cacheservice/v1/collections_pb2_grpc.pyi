@@ -5,11 +5,10 @@ Typed values: sorted sets, hashes, lists and sets, which change without being re
 
 The conventions of cache.proto hold here, too. In addition:
   - A collection is one entry of the cache. It expires, is evicted, listed by Scan, and removed by Delete, by
-    its tags and by its prefix as any other. Its size in bytes is at most the setting max_collection_bytes, and
-    it has at most 100,000 members, fields or elements. A write beyond that ends with RESOURCE_EXHAUSTED,
-    reason COLLECTION_TOO_LARGE, and changes nothing.
+    its tags and by its prefix as any other. It may grow to the memory that its namespace has on a node. A write
+    beyond that ends with RESOURCE_EXHAUSTED, reason NAMESPACE_FULL, and changes nothing.
   - Members and the names of fields are UTF-8 text of 1 to 3,072 bytes. Elements of lists and the values of
-    fields are 0 bytes to max_collection_bytes.
+    fields are 0 bytes to max_value_bytes.
   - An empty collection does not exist: removing the last member removes the entry, and so does the expiry of
     the last field of a hash.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
@@ -21,8 +20,13 @@ The conventions of cache.proto hold here, too. In addition:
     it also removes an entry that says that the key is absent.
   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
     response reveals the members, fields or elements that were there.
-  - A request lists at most 10,000 members, fields or elements, and so does a response, except for one with all fields
-    of a hash, or to a request with `unlimited`. A response that its limit has cut says so in `has_more`.
+  - A request lists at most 10,000 members, fields or elements.
+  - A page has at most 10,000 of them, and at most 2 MiB unless it has only one. It may therefore be shorter than
+    its limit: only `has_more` or `next` tells whether more follow.
+  - A whole read is a request with `unlimited`, or for all or the named fields of a hash. It is never cut. Beyond
+    100,000 elements or max_message_bytes, it ends with RESOURCE_EXHAUSTED, reason COLLECTION_TOO_LARGE.
+  - So does a write that would remove more than 10,000 members of a sorted set by rank, score or `keep_` bound,
+    unless fewer than 10,000 remain. It changes nothing; use the `limit` of SortedSetRemove.
   - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
     no collection.
 """
@@ -70,7 +74,7 @@ class CollectionServiceStub:
     HashSet: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashSetRequest, _collections_pb2.HashSetResponse]
     """Writes fields of a hash. Idempotent, except for conditions."""
     HashGet: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashGetRequest, _collections_pb2.HashGetResponse]
-    """Reads some fields of a hash, or all. Idempotent."""
+    """Reads some fields of a hash, a page of them, or all. Idempotent."""
     HashRemove: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashRemoveRequest, _collections_pb2.HashRemoveResponse]
     """Removes fields of a hash. Idempotent."""
     HashIncrement: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashIncrementRequest, _collections_pb2.HashIncrementResponse]
@@ -90,7 +94,7 @@ class CollectionServiceStub:
     SetMembers: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetMembersRequest, _collections_pb2.SetMembersResponse]
     """Reads members of a set: by page, or at random. Idempotent."""
     SetCombine: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetCombineRequest, _collections_pb2.SetCombineResponse]
-    """Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent."""
+    """Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent."""
 
 @_typing.type_check_only
 class CollectionServiceAsyncStub(CollectionServiceStub):
@@ -110,7 +114,7 @@ class CollectionServiceAsyncStub(CollectionServiceStub):
     HashSet: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashSetRequest, _collections_pb2.HashSetResponse]  # type: ignore[assignment]
     """Writes fields of a hash. Idempotent, except for conditions."""
     HashGet: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashGetRequest, _collections_pb2.HashGetResponse]  # type: ignore[assignment]
-    """Reads some fields of a hash, or all. Idempotent."""
+    """Reads some fields of a hash, a page of them, or all. Idempotent."""
     HashRemove: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashRemoveRequest, _collections_pb2.HashRemoveResponse]  # type: ignore[assignment]
     """Removes fields of a hash. Idempotent."""
     HashIncrement: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashIncrementRequest, _collections_pb2.HashIncrementResponse]  # type: ignore[assignment]
@@ -130,7 +134,7 @@ class CollectionServiceAsyncStub(CollectionServiceStub):
     SetMembers: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetMembersRequest, _collections_pb2.SetMembersResponse]  # type: ignore[assignment]
     """Reads members of a set: by page, or at random. Idempotent."""
     SetCombine: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetCombineRequest, _collections_pb2.SetCombineResponse]  # type: ignore[assignment]
-    """Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent."""
+    """Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent."""
 
 class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
     """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas."""
@@ -189,7 +193,7 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.HashGetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.HashGetResponse, _abc.Awaitable[_collections_pb2.HashGetResponse]]:
-        """Reads some fields of a hash, or all. Idempotent."""
+        """Reads some fields of a hash, a page of them, or all. Idempotent."""
 
     @_abc_1.abstractmethod
     def HashRemove(
@@ -269,6 +273,6 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.SetCombineRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.SetCombineResponse, _abc.Awaitable[_collections_pb2.SetCombineResponse]]:
-        """Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent."""
+        """Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent."""
 
 def add_CollectionServiceServicer_to_server(servicer: CollectionServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

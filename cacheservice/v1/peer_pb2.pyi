@@ -851,12 +851,17 @@ class Transaction(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     WATCHED_FIELD_NUMBER: _builtins.int
+    IS_PIPELINE_FIELD_NUMBER: _builtins.int
     READABLE_FIELD_NUMBER: _builtins.int
     WRITABLE_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """The version of RESP in which the replies are encoded: 2 or 3."""
     database: _builtins.int
     """The number of the selected database."""
+    is_pipeline: _builtins.bool
+    """Whether the commands are a connection's pipeline on one key, which need not be atomic. The primary executes
+    at least the first, and the response has a reply for each that it has executed.
+    """
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Transaction.Command]:
         """The commands, in order."""
@@ -880,12 +885,13 @@ class Transaction(_message.Message):
         protocol_version: _builtins.int = ...,
         database: _builtins.int = ...,
         watched: _abc.Iterable[Global___Transaction.Watched] | None = ...,
+        is_pipeline: _builtins.bool = ...,
         readable: _abc.Iterable[_builtins.str] | None = ...,
         writable: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "database", b"database", "protocol_version", b"protocol_version", "readable", b"readable", "watched", b"watched", "writable", b"writable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "database", b"database", "is_pipeline", b"is_pipeline", "protocol_version", b"protocol_version", "readable", b"readable", "watched", b"watched", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2313,8 +2319,13 @@ class TopicsRequest(_message.Message):
     DELIVER_FIELD_NUMBER: _builtins.int
     HAND_BACK_FIELD_NUMBER: _builtins.int
     LIST_PREFIX_FIELD_NUMBER: _builtins.int
+    FLUSH_FIELD_NUMBER: _builtins.int
     list_prefix: _builtins.str
     """Asks for the topics and patterns with this prefix that have subscribers on the receiver. Idempotent."""
+    flush: _builtins.str
+    """Asks for a response once the subscribed nodes have this topic's earlier messages, or after half of the
+    request's timeout. Idempotent.
+    """
     @_builtins.property
     def publish(self) -> Global___ForwardedMessages:
         """Messages for topics that the receiver owns. Not idempotent."""
@@ -2343,12 +2354,13 @@ class TopicsRequest(_message.Message):
         deliver: Global___TopicDeliveries | None = ...,
         hand_back: Global___TopicPositions | None = ...,
         list_prefix: _builtins.str = ...,
+        flush: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "flush", b"flush", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "flush", b"flush", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back", "list_prefix"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back", "list_prefix", "flush"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
