@@ -32,6 +32,11 @@ MAX_WHOLE_READ: Final = 100_000
 """The same for a read through gRPC, whose response takes longer to build."""
 MAX_EDITED_ELEMENTS: Final = MAX_BATCH
 """Maximum number of scattered elements that one operation changes in a large collection."""
+PIECE_ELEMENTS: Final = 1_000
+"""Number of elements in which scans and imports move a large collection."""
+PIECE_BYTES: Final = 32 * 1024
+"""Maximum size of these elements, unless it is a single one. A piece fits any `max_message_bytes`."""
+UPLOAD_ID_BYTES: Final = 16
 MAX_EXPORT_PARTITIONS: Final = 4_096
 MAX_COLOCATED: Final = 32
 """Maximum number of namespaces that a node colocates."""

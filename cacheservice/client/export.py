@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from itertools import pairwise
-from struct import calcsize, unpack
+from struct import calcsize, pack, unpack
 from typing import Any, Self
 
 from cacheservice.client.values.arguments import checked_text, checked_texts
+from cacheservice.errors import CollectionTooLarge
 from cacheservice.limits import MAX_EXPORT_PARTITIONS
 from cacheservice.v1.cache_pb2 import ExportRequest, ExportResponse
 
 _TEXT = ("key", "kind", "tags")
 _NUMBER_FORMATS = {"version": "Q", "scores": "d"}
+_CONTENTS = ("members", "elements", "scores")
+_MAX_OFFSET = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +90,27 @@ def export_request(
     )
 
 
+class _JoinedColumn:
+    """The list in one row of a column, from the pieces of a large collection."""
+
+    def __init__(self) -> None:
+        self._data: list[bytes] = []
+        self._offsets: list[bytes] = []
+        self._size = self._items = 0
+
+    def add(self, piece: Column) -> None:
+        if self._size + len(piece.data) > _MAX_OFFSET:
+            raise CollectionTooLarge("a collection has more than 2 GiB in one column, the most for a row")
+        offsets = _numbers(piece.offsets, "i")[1 if self._offsets else 0 :]
+        self._offsets.append(pack(f"<{len(offsets)}i", *[self._size + each for each in offsets]))
+        self._data.append(piece.data)
+        self._size += len(piece.data)
+        self._items += _numbers(piece.list_offsets, "i")[-1]
+
+    def column(self) -> Column:
+        return Column(b"".join(self._data), b"".join(self._offsets), pack("<2i", 0, self._items))
+
+
 class _Pages:
     """The state of one export. Unlike a generator, it can continue after an error."""
 
@@ -94,14 +118,32 @@ class _Pages:
         self._request = request
         self._node_id = ""
         self._has_ended = False
+        self._first: dict[str, Column] = {}
+        """The first piece of the large collection that is arriving."""
+        self._joined: dict[str, _JoinedColumn] = {}
         self.is_complete = True
         """False once entries may have been left out, which only happens with `partial`."""
 
     def _accept(self, page: ExportResponse) -> Batch:
         columns = {each.name: Column(each.data, each.offsets, each.list_offsets) for each in page.columns}
+        batch = self._join(page, columns) if page.HasField("piece") else Batch(page.rows, columns)
         self._request.page_token, self._node_id = page.next_page_token, page.next_node_id
         self._has_ended, self.is_complete = not page.next_page_token, not page.incomplete
-        return Batch(page.rows, columns)
+        return batch
+
+    def _join(self, page: ExportResponse, columns: dict[str, Column]) -> Batch:
+        """Returns no row before a collection's last piece, because a node may have to begin it again."""
+        if not page.piece.first_element:
+            if page.piece.last:
+                return Batch(1, columns)
+            self._first = columns
+            self._joined = {name: _JoinedColumn() for name in columns if name in _CONTENTS}
+        for name, joined in self._joined.items():
+            joined.add(columns[name])
+        if not page.piece.last:
+            return Batch(0, {})
+        whole, self._joined = self._joined, {}
+        return Batch(1, self._first | {name: joined.column() for name, joined in whole.items()})
 
 
 class Export(_Pages):

@@ -69,6 +69,8 @@ class NotStored(IntEnum):
     LEASE_VOID = 2
     LEASE_UNKNOWN = 3
     NO_TTL = 4
+    STAGED = 40
+    UPLOAD_UNKNOWN = 41
 
 
 class DeleteOutcome(IntEnum):
@@ -114,6 +116,18 @@ class Write(Record):
     """In a retry: when the first attempt was sent, or earlier, in milliseconds of this node's clock."""
 
 
+@dataclass(frozen=True, slots=True)
+class Upload:
+    """A step in storing a collection in pieces; see shard/uploads.py."""
+
+    id: bytes
+    pieces: int
+    """Number of pieces before this step."""
+    commits: bool = False
+    contents_bytes: int = 0
+    """The least memory that the whole collection takes."""
+
+
 class Set(Write):
     def __init__(
         self,
@@ -132,6 +146,7 @@ class Set(Write):
         absent: bool = False,
         collection: bool = False,
         exact_ttl: bool = False,
+        upload: Upload | None = None,
     ) -> None:
         self.key = key
         self.value = value
@@ -150,6 +165,7 @@ class Set(Write):
         """Whether the value is an encoded collection, without request ids."""
         self.exact_ttl = exact_ttl
         """Whether the entry ends exactly after `ttl_ms`, without jitter or stale periods."""
+        self.upload = upload
 
 
 class Delete(Write):

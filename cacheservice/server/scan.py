@@ -57,9 +57,7 @@ class ClusterScan:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
         entries, cursor = self._empty_page(request), codec.scan_cursor_of(request)
         await self._node.exporter.fill(cursor, entries)
-        page = encode.page(entries, codec.scan_token_of(cursor) if cursor.unread else "")
-        page.unreachable.extend(cursor.missing)
-        return page
+        return codec.scan_page(entries, cursor)
 
     def _empty_page(self, request: ScanRequest) -> EntryPage:
         _, rows = decode.page_of_scan(request)

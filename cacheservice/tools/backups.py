@@ -7,7 +7,7 @@ import errno
 import os
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from io import BufferedWriter
@@ -26,6 +26,7 @@ from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.client.scan import PAGE_SIZE
 from cacheservice.clock import Clock
 from cacheservice.errors import (
+    CacheServiceError,
     DeadlineExceeded,
     InvalidArgument,
     Overloaded,
@@ -34,9 +35,10 @@ from cacheservice.errors import (
     WrongKind,
 )
 from cacheservice.node.collections.hashes import PackedHash
-from cacheservice.tools.importers.copier import call_with_retries
+from cacheservice.tools.importers.retries import call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
+from cacheservice.tools.importers.uploads import upload
 from cacheservice.util.files import create_private, sync_folder
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_status
@@ -53,8 +55,10 @@ _TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
 _MIN_TTL_SECONDS = 0.001
 
 TITLE: Final = b"cacheservice backup "
-FORMAT: Final = 1
+FORMAT: Final = 2
 FIRST_LINE: Final = TITLE + b"%d\n" % FORMAT
+_FIRST_LINES: Final = (FIRST_LINE, TITLE + b"1\n")
+"""Format 1 differs only in that it has no pieces."""
 MAX_RECORD_BYTES: Final = 1 << 30
 """Size limit of a record in a backup file, compressed or not. It exceeds any page of a scan."""
 
@@ -104,13 +108,22 @@ class Backup:
         while True:
             await self._pacer.wait(request.page_size)
             page, request.page_token = await self._complete_page(request)
-            await asyncio.to_thread(writer.add, page)
+            whole = [entry for entry in page.entries if not entry.pieces_token]
+            await asyncio.to_thread(writer.add, BackupPage(page.wall_ms, whole))
+            for token in filter(None, (entry.pieces_token for entry in page.entries)):
+                await self._add_pieces(writer, token)
             self.tally.imported = writer.entries
             on_page()
             if not request.page_token:
                 break
         writer.finish()
         self.size = writer.size
+
+    async def _add_pieces(self, writer: BackupWriter, token: str) -> None:
+        request = pb.ScanRequest(prefix=self._prefix, page_token=token, include_values=True)
+        while request.page_token:
+            page, request.page_token = await self._complete_page(request)
+            await asyncio.to_thread(writer.add, page)
 
     async def _complete_page(self, request: pb.ScanRequest) -> tuple[BackupPage, str]:
         """Returns a page and the next token. Asks again for SETTLE_SECONDS if entries are missing."""
@@ -149,6 +162,7 @@ class Restore:
         """With `overwrite`, entries of the backup replace those of the cluster."""
         self.tally = KeyTally()
         self.is_complete = False
+        self._client = client
         self._nodes = client.nodes
         self._backup = backup
         self._clock = clock
@@ -167,8 +181,20 @@ class Restore:
 
         Raises CacheServiceError if the cluster rejects a whole call, UnusableBackup, or OSError.
         """
-        pages = self._backup.pages()
+        pages, first_piece = self._backup.pages(), self._backup.mark
         while (page := await asyncio.to_thread(next, pages, None)) is not None:
+            if page.entries and page.entries[0].HasField("piece"):
+                # Only the last piece shows that the version did not get lost during the backup.
+                entry = page.entries[0]
+                first_piece = first_piece if entry.piece.first_element else self._backup.mark
+                if self._is_stopped:
+                    return
+                if entry.piece.last and entry.key.startswith(self._prefix):
+                    await self._restore_large(first_piece)
+                    on_batch()
+                elif entry.piece.last:
+                    self.tally.not_selected += 1
+                continue
             selected = [entry for entry in page.entries if entry.key.startswith(self._prefix)]
             self.tally.not_selected += len(page.entries) - len(selected)
             for entries in parts(selected, self._batch_size):
@@ -178,6 +204,36 @@ class Restore:
                 await self._restore(entries, page.wall_ms)
                 on_batch()
         self.is_complete = True
+
+    async def _restore_large(self, start: Mark) -> None:
+        """Restores the collection whose first piece is at `start`."""
+        wall_ms, [entry] = await asyncio.to_thread(next, self._backup.pages(start))
+        entry.value = b""
+        await self._pacer.wait(1)
+        for pause in (*RETRY_SECONDS, 0):
+            request = self._request(entry, max(0, self._clock.wall_ms() - wall_ms) / 1_000)
+            size = entry.piece.contents_bytes
+            try:
+                response = request and await upload(self._client, request, self._pieces(start), size)
+            except CacheServiceError as error:
+                if pause and isinstance(error, _TRANSIENT):
+                    await asyncio.sleep(pause)
+                    continue
+                self.tally.leave_out(reason_of(error), entry.key)
+                return
+            if response is None:
+                self.tally.gone += 1
+            else:
+                self._count(response)
+            return
+
+    async def _pieces(self, start: Mark) -> AsyncIterator[bytes]:
+        pages, is_last = self._backup.pages(start), False
+        while not is_last:
+            [entry] = (await asyncio.to_thread(next, pages)).entries
+            is_last = entry.piece.last
+            if not _is_expired_hash(entry.value, self._clock.wall_ms()):
+                yield entry.value
 
     async def _restore(self, entries: Sequence[pb.EntryInfo], wall_ms: int) -> None:
         elapsed = max(0, self._clock.wall_ms() - wall_ms) / 1_000
@@ -192,7 +248,7 @@ class Restore:
 
     def _request(self, entry: pb.EntryInfo, elapsed: float) -> pb.SetRequest | None:
         """Builds the SetRequest for an entry backed up `elapsed` seconds ago; None if it has expired."""
-        if entry.collection and _is_expired_hash(entry.value, self._clock.wall_ms()):
+        if entry.collection and entry.value and _is_expired_hash(entry.value, self._clock.wall_ms()):
             return None
         request = pb.SetRequest(
             key=entry.key,
@@ -243,11 +299,15 @@ class Restore:
                     retries.append(request)
                 else:
                     self.tally.leave_out(reason_of(refusal), request.key)
-            elif result.response.outcome == pb.SET_OUTCOME_STORED:
-                self.tally.imported += 1
             else:
-                self.tally.kept += 1
+                self._count(result.response)
         return retries
+
+    def _count(self, response: pb.SetResponse) -> None:
+        if response.outcome == pb.SET_OUTCOME_STORED:
+            self.tally.imported += 1
+        else:
+            self.tally.kept += 1
 
 
 def _is_expired_hash(packed: bytes, wall_ms: int) -> bool:
@@ -287,6 +347,17 @@ class BackupPage(NamedTuple):
     entries: Sequence[pb.EntryInfo]
 
 
+class Mark(NamedTuple):
+    """Where a record of a backup file begins."""
+
+    offset: int
+    checksum: int
+    """That of the record before."""
+
+
+_START: Final = Mark(len(FIRST_LINE), 0)
+
+
 class BackupWriter:
     """Writes a backup, which no reader accepts before `finish`. Every method may raise OSError."""
 
@@ -301,7 +372,7 @@ class BackupWriter:
 
     def add(self, page: BackupPage) -> None:
         self._write(_PAGE, pb.ScanResponse(entries=page.entries).SerializeToString(), page.wall_ms)
-        self.entries += len(page.entries)
+        self.entries += sum(entry.piece.last or not entry.HasField("piece") for entry in page.entries)
 
     def finish(self) -> None:
         self._write(_FOOTER, _Footer(entries=self.entries).model_dump_json().encode())
@@ -319,8 +390,10 @@ class BackupReader:
     def __init__(self, file: IO[bytes]) -> None:
         """Verifies the checksums of the whole file, which must be seekable."""
         self._file = file
+        self.mark = _START
+        """Where the latest record begins that was read."""
         header, footer = b"", b""
-        for kind, _, data in self._records():
+        for kind, _, data in self._records(_START):
             if kind == _HEADER:
                 header = _decompress(data)
             elif kind == _FOOTER:
@@ -331,31 +404,33 @@ class BackupReader:
         except ValidationError:
             raise UnusableBackup("its header or footer has an unsupported format") from None
 
-    def pages(self) -> Iterator[BackupPage]:
-        for kind, wall_ms, data in self._records():
+    def pages(self, start: Mark = _START) -> Iterator[BackupPage]:
+        """Yields the pages from `start` on. Several such iterators may take turns."""
+        for kind, wall_ms, data in self._records(start):
             if kind == _PAGE:
                 try:
                     yield BackupPage(wall_ms, pb.ScanResponse.FromString(_decompress(data)).entries)
                 except DecodeError:
                     raise UnusableBackup("it is damaged: a page cannot be decoded") from None
 
-    def _records(self) -> Iterator[tuple[int, int, bytes]]:
+    def _records(self, start: Mark) -> Iterator[tuple[int, int, bytes]]:
         """Yields kind, time and compressed data of each record, up to the footer."""
         file = self._file
         end = file.seek(0, os.SEEK_END)
         file.seek(0)
         _check_first_line(file.read(len(FIRST_LINE)))
-        checksum, kind = 0, _HEADER
+        (offset, checksum), kind = start, _HEADER
         while kind != _FOOTER:
-            offset = file.tell()
+            self.mark = Mark(file.seek(offset), checksum)
             size, kind, wall_ms, expected = _RECORD.unpack(self._read(_RECORD.size, end))
             data = self._read(size, end)
             checksum = _checksum(checksum, kind, wall_ms, data)
             if checksum != expected or kind > _FOOTER:
                 raise UnusableBackup(f"it is damaged: the record at byte {offset:,} has a wrong checksum")
+            offset += _RECORD.size + size
             yield kind, wall_ms, data
-        if file.tell() != end:
-            raise UnusableBackup(f"{end - file.tell():,} bytes follow its end")
+        if offset != end:
+            raise UnusableBackup(f"{end - offset:,} bytes follow its end")
 
     def _read(self, size: int, end: int) -> bytes:
         fits = size <= min(MAX_RECORD_BYTES, end - self._file.tell())
@@ -418,8 +493,8 @@ def _check_first_line(line: bytes) -> None:
         raise UnusableBackup(
             "it is a node's snapshot or journal; docs/operations/backup.md says how to put those back"
         )
-    if FIRST_LINE.startswith(line):
+    if any(known.startswith(line) for known in _FIRST_LINES):
         return
     if line.startswith(TITLE):
-        raise UnusableBackup(f"its format is not {FORMAT}, which this version reads")
+        raise UnusableBackup(f"its format is not 1 or {FORMAT}, which this version reads")
     raise UnusableBackup("it is not a file of `cacheservice backup`")

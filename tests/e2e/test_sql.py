@@ -191,6 +191,14 @@ def test_collections(cache: SyncClient) -> None:
     assert contents(cache, "c:") == []
 
 
+def test_large_collections(cache: SyncClient) -> None:
+    for start in range(0, 70_000, 10_000):
+        cache.list("large:l").push(*[b"%d" % number for number in range(start, start + 10_000)])
+    cache.hash("large:h").set({f"f{number}": b"%0200d" % number for number in range(4_000)})
+    assert contents(cache, "large:", kind="list") == [(number, str(number)) for number in range(70_000)]
+    assert contents(cache, "large:", kind="hash", columns={"f999": "VARCHAR"}) == [(f"{999:0200}",)]
+
+
 def test_partitions_share_the_schema_and_the_rows(cache: SyncClient) -> None:
     table = cache.table(stored(cache, b"0.5", *[b"1"] * 99))
     parts = [pickle.loads(pickle.dumps(part)).read() for part in table.partitions(3)]

@@ -27,6 +27,7 @@ OnMisfit = Literal["error", "null"]
 Columns = Mapping[str, str] | str
 
 MAX_INFERRED_COLUMNS = 1_000
+_ELEMENTS_PER_BATCH = 65_536
 _KEY = {"key": pa.string()}
 _FIXED = {
     "entries": METADATA,
@@ -243,8 +244,8 @@ class Table:
             exported += self._content
         try:
             with closing(self._export(reading, exported)) as batches:
-                for batch in batches:
-                    rows = _by_element(batch) if self.kind in _BY_ELEMENT else batch
+                by_element = chain.from_iterable(map(_by_element, batches))
+                for rows in by_element if self.kind in _BY_ELEMENT else batches:
                     decoded = self._decode(rows, wanted.values(), reading) if wanted else {}
                     arrays = [
                         decoded[wanted[name]] if name in wanted else rows[name] for name in schema.names
@@ -292,12 +293,16 @@ def _hash_field(batch: pa.RecordBatch, name: str) -> pa.Array:
     return pc.map_lookup(maps, pa.scalar(name.encode()), "first")
 
 
-def _by_element(batch: pa.RecordBatch) -> pa.RecordBatch:
+def _by_element(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
     """Turns a row per collection, of the key and lists, into a row per element."""
     parents = pc.list_parent_indices(batch[1])
     positions = pc.subtract(pa.arange(0, len(parents)), batch[1].offsets.take(parents))
     flat = {"score" if name == "scores" else name: batch[name].values for name in batch.schema.names[1:]}
-    return pa.record_batch({"key": batch["key"].take(parents), "position": positions, **flat})
+    for start in range(0, len(parents), _ELEMENTS_PER_BATCH):
+        some = slice(start, start + _ELEMENTS_PER_BATCH)
+        # Copies, so that each batch's buffers begin with its own rows.
+        own = {name: pa.concat_arrays([values[some]]) for name, values in flat.items()}
+        yield pa.record_batch({"key": batch["key"].take(parents[some]), "position": positions[some], **own})
 
 
 def _shown(value: Any) -> str:

@@ -7,13 +7,13 @@ from typing import Final
 
 from librt.strings import BytesWriter, write_f64_le, write_i32_le, write_i64_le
 
-from cacheservice.node.collections.encoding import count_in, kind_at
-from cacheservice.node.collections.hashes import PackedHash
-from cacheservice.node.collections.lists import PackedList
-from cacheservice.node.collections.sets import PackedSet
-from cacheservice.node.collections.sorted_sets import PackedSortedSet
-from cacheservice.node.collections.stored import start_of
+from cacheservice.limits import PIECE_BYTES
+from cacheservice.node.collections.encoding import SORTED_SET, count_in, kind_at
+from cacheservice.node.collections.large import Large, large_in
+from cacheservice.node.collections.pieces import end_of_piece
+from cacheservice.node.collections.stored import StoredCollection, start_of
 from cacheservice.node.export.index import POINT_BYTES, sort_key
+from cacheservice.node.export.pieces import Piece
 from cacheservice.node.shard.compression import size_of
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store.entry import (
@@ -96,10 +96,14 @@ class PageWriter:
         self.columns = [ColumnWriter(name) for name in names]
         self.rows = 0
         self.is_full = False
+        self.large_key = ""
+        """Set if `add` has ended with a large collection whose contents are wanted."""
+        self.piece: Piece | None = None
         self._shard = shard
         self._kinds = kinds or list(KINDS)
         self._takes_values = "value" in self._kinds
         self._room = max_bytes
+        self._piece_bytes = max(PIECE_BYTES, max_bytes) // 2
         self._has_values = "value" in names
         self._contents = [column for column in self.columns if column.name in _CONTENTS]
         self._unwritten: list[bytes] = []
@@ -111,34 +115,49 @@ class PageWriter:
         entries: list[bytes] = []
         size, dead = 0, dead_before(now + 1)
         for key, stored in found.items():
-            if stored >= dead and self._takes(stored, now):
+            if stored >= dead and self.takes(stored, now):
                 keys.append(key)
                 entries.append(stored)
                 size += self._size(key, stored)
         self.is_full = 2 * size > self._room  # The next range would probably have to be sorted and cut.
-        if size > self._room:
+        if size > self._room or (self._contents and any(large_in(stored) is not None for stored in entries)):
+            self.is_full = True
             keys, end = self._first_that_fit(keys, found, start[0], end)
             entries = [found[key] for key in keys]
         self._room -= size
+        self._add_rows(keys, entries, now)
+        return end
+
+    def add_piece(self, key: str, stored: bytes, large: Large, start: int, now: int) -> Piece:
+        """Makes the elements from `start` on the page's only row, as many as fit."""
+        tree = large.order if large.kind == SORTED_SET else large.rows
+        stop = end_of_piece(tree, start, self._piece_bytes // _CELL_BYTES, self._piece_bytes)
+        self._add_rows([key.encode()], [stored], now)
+        self.piece = piece = Piece(start, stop, stop == tree.count, large.rows.size + large.order.size)
+        return piece
+
+    def _add_rows(self, keys: list[bytes], entries: list[bytes], now: int) -> None:
         self.rows += len(keys)
         self._unwritten = entries
         for column in self.columns:
             if column.name not in _CONTENTS:
                 self._write(column, keys, entries, now)
-        return end
 
     def write_contents(self, wall_ms: int) -> Iterator[int]:
         """Completes `add` with the contents of collections. Yields the number of elements of each step.
 
         Stored entries are immutable, so writes between the steps do not show.
         """
+        piece = self.piece
         for column in self._contents:
             for stored in self._unwritten:
-                count = count_in(stored, _contents_at(stored)) if is_collection(stored) else 0
-                for first in range(0, count, _ELEMENTS_PER_STEP):
-                    stop = min(count, first + _ELEMENTS_PER_STEP)
-                    _write_elements(column, stored, first, stop, wall_ms)
-                    yield stop - first
+                if is_collection(stored):
+                    opened = StoredCollection(stored, value_start(stored), 0, wall_ms, self._shard.random)
+                    end = count_in(stored, opened.start) if piece is None else piece.stop
+                    for first in range(0 if piece is None else piece.start, end, _ELEMENTS_PER_STEP):
+                        stop = min(end, first + _ELEMENTS_PER_STEP)
+                        _write_elements(column, opened, first, stop)
+                        yield stop - first
                 column.end_list()
         self._unwritten = []
 
@@ -149,13 +168,16 @@ class PageWriter:
         size = 0
         for order in sorted([sort_key(section, key) for key in keys]):
             key = order[POINT_BYTES:]
+            if self._contents and large_in(found[key]) is not None:
+                self.large_key = key.decode()
+                return fitting, order + b"\0"
             size += self._size(key, found[key])
             if size > self._room and (self.rows or fitting):
                 return fitting, order
             fitting.append(key)
         return fitting, end
 
-    def _takes(self, stored: bytes, now: int) -> bool:
+    def takes(self, stored: bytes, now: int) -> bool:
         if stored[FLAGS] and (is_absent(stored) or freshness(stored, now) is not Freshness.FRESH):
             return False
         if is_collection(stored):
@@ -186,7 +208,9 @@ class PageWriter:
 def _write_cell(column: ColumnWriter, stored: bytes, now: int) -> None:
     name = column.name
     if name == "size":
-        write_i64_le(column.data, size_of(stored) - _contents_at(stored))
+        large = large_in(stored)
+        size = size_of(stored) - _contents_at(stored) if large is None else large.rows.size
+        write_i64_le(column.data, size)
     elif name == "ttl_ms":
         write_i64_le(column.data, ttl_of(stored, now))
     elif name == "age_ms":
@@ -200,22 +224,19 @@ def _write_cell(column: ColumnWriter, stored: bytes, now: int) -> None:
         column.end_list()
 
 
-def _write_elements(column: ColumnWriter, stored: bytes, first: int, stop: int, wall_ms: int) -> None:
-    name, kind, start = column.name, _kind(stored), _contents_at(stored)
+def _write_elements(column: ColumnWriter, stored: StoredCollection, first: int, stop: int) -> None:
+    name, kind = column.name, kind_at(stored.packed, stored.start)
     if kind == "hash" and name != "scores":
-        items = PackedHash(stored, start, now=wall_ms).items(first, stop)
+        items = stored.as_hash().items(first, stop)
         column.add_strings([item[0] if name == "members" else item[1][0] for item in items])
     elif kind == "list" and name == "elements":
-        column.add_strings(PackedList(stored, start).elements(first, stop))
+        column.add_strings(stored.as_list().elements(first, stop))
     elif kind == "set" and name == "members":
-        members = PackedSet(stored, start)
-        column.add_strings([members.member_at(row) for row in range(first, stop)])
-    elif kind == "sorted_set":
-        ranking = PackedSortedSet(stored, start)
-        if name == "members":
-            column.add_strings([ranking.member_at(rank) for rank in range(first, stop)])
-        elif name == "scores":
-            column.add_floats([ranking.score_at(rank) for rank in range(first, stop)])
+        column.add_strings(stored.as_set().members(first, stop))
+    elif kind == "sorted_set" and name == "members":
+        column.add_strings(stored.as_sorted_set().by_rank(first, stop, scored=False)[0])
+    elif kind == "sorted_set" and name == "scores":
+        column.add_floats(stored.as_sorted_set().by_rank(first, stop)[1])
 
 
 def _contents_at(stored: bytes) -> int:

@@ -5,8 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from cacheservice.limits import PIECE_BYTES, PIECE_ELEMENTS
+from cacheservice.node.collections.forms import to_packed
+from cacheservice.node.collections.large import Large, large_in
+from cacheservice.node.collections.pieces import end_of_piece
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.export.index import POINT_BYTES, sort_key
+from cacheservice.node.export.pieces import Piece
 from cacheservice.node.shard.compression import Compression
 from cacheservice.store import Entry, contents_bytes, dead_before, unpack
 
@@ -29,6 +34,12 @@ class EntryPage:
         self.entries: list[Listed] = []
         self.with_values = with_values
         self.is_full = False
+        self.large_key = ""
+        """Always empty: a scan lists a large collection without its value, for which the caller may ask."""
+        self.without_values: set[str] = set()
+        """The keys of these collections, if values are wanted."""
+        self.piece: Piece | None = None
+        self.piece_value = b""
         self._compression = compression
         self._max_rows = max_rows
         self._room = max_bytes
@@ -47,8 +58,21 @@ class EntryPage:
                 return order
         return end
 
+    def takes(self, _stored: bytes, _now: int, /) -> bool:
+        return True
+
+    def add_piece(self, key: str, stored: bytes, large: Large, start: int, now: int) -> Piece:
+        """Makes the elements from `start` on the page's only entry, as many as one upload step takes."""
+        stop = end_of_piece(large.rows, start, PIECE_ELEMENTS, PIECE_BYTES)
+        self.offer(key, stored, now)
+        self.piece_value = to_packed(large, start, stop)
+        self.piece = piece = Piece(start, stop, stop == large.rows.count, large.rows.size + large.order.size)
+        return piece
+
     def offer(self, key: str, stored: bytes, now: int) -> None:
         """Adds an entry that is not dead, or sets `is_full` if it does not fit."""
+        if self.with_values and large_in(stored) is not None:
+            self.without_values.add(key)
         original = self._compression.decompress(stored)
         entry = unpack(original)
         if entry.collection and start_of(entry.value, 0) == len(entry.value):

@@ -18,10 +18,14 @@ from typing import NamedTuple, Protocol
 from cacheservice.clock import Clock
 from cacheservice.errors import EntriesLost, NotReady, Overloaded
 from cacheservice.node.cluster.ownership import Holders, Layout, Ownership
+from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.export.index import KeyIndex, bound_at, point_of
 from cacheservice.node.export.sections import Sections
+from cacheservice.node.export.pieces import Piece, Within
+from cacheservice.node.export.pins import Pins
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store import version_of
 from cacheservice.store.locators import Locators
 
 INDEX_BYTES = 16 << 20
@@ -41,6 +45,8 @@ IDLE_MS = 2_000
 """Time without a request after which an index gives way to another one."""
 EXPIRY_SECONDS = 30
 """Time without a request after which an index is dropped."""
+PINNED_SHARE = 4
+"""No further collection is pinned while those that are take more than this part of the store's memory."""
 _STEP_KEYS = 4
 """Fixed cost of a step, in keys."""
 
@@ -64,17 +70,29 @@ class Cursor:
     """Scans are often abandoned after a page, so their indexes give way sooner."""
     sections: int = 0
     """`Sections.digest` at the export's start."""
+    within: Within | None = None
+    """A large collection to read before the ranges."""
+
+    @property
+    def has_more(self) -> bool:
+        return bool(self.unread) or self.within is not None
 
 
 class Page(Protocol):
     """Collects the entries of a response: a `PageWriter` as columns, an `EntryPage` as they are."""
 
     is_full: bool
+    large_key: str
+    """Set if `add` has ended with a large collection, which the following pages must have."""
 
     @property
     def rows(self) -> int: ...
 
+    def takes(self, stored: bytes, now: int, /) -> bool: ...
+
     def add(self, found: dict[bytes, bytes], start: bytes, end: bytes, now: int) -> bytes: ...
+
+    def add_piece(self, key: str, stored: bytes, large: Large, start: int, now: int) -> Piece: ...
 
     def write_contents(self, wall_ms: int, /) -> Iterable[int]: ...
 
@@ -130,6 +148,7 @@ class Exporter:
         self._is_restoring = is_restoring
         self._sections = Sections(shard.namespaces, shard.colocation)
         self._turn = asyncio.Lock()
+        self._pins = Pins(clock)
         self._indexes: dict[_Name, _Cached] = {}
         """The least recently used first."""
         self._spans: dict[int, _Spans] = {}
@@ -160,6 +179,8 @@ class Exporter:
 
     def next_node(self, cursor: Cursor) -> str:
         """Returns the node that must fill the next page: this one if the range has no primary."""
+        if cursor.within is not None:
+            return self._ownership.holders(cursor.within.key).primary or self._node_id
         if not (cursor.unread and self._has_sections_of(cursor)):
             return self._node_id
         section, position = divmod(point_of(cursor.unread[0][0]), 1 << 64)
@@ -178,7 +199,7 @@ class Exporter:
         """
         async with self._turn:
             ownership, work = self._ownership, 0
-            term = ownership.term
+            term, is_counted = ownership.term, cursor.is_scan or bool(cursor.within and cursor.within.rank)
             if not ownership.is_serving() or self.next_node(cursor) != self._node_id:
                 raise NotReady(f"{self._node_id} is not the primary of the export's next range; retry")
             if not self._has_sections_of(cursor):
@@ -195,11 +216,44 @@ class Exporter:
                     await asyncio.sleep(0)
                     if ownership.term != term or not ownership.is_serving():
                         raise NotReady("the cluster changed while a page was exported; retry")
-            if not cursor.is_scan:
+            if not is_counted:
                 self.rows += page.rows
 
     def _steps(self, cursor: Cursor, page: Page) -> Iterator[int]:
-        """Goes through the unread ranges, and yields the number of keys that each step has handled."""
+        """Fills the page, and yields the number of keys or elements that each step has handled."""
+        if cursor.within is None:
+            yield from self._range_steps(cursor, page)
+            cursor.within = Within(page.large_key, 0, 0) if page.large_key else None
+        if cursor.within is not None and not page.rows:
+            cursor.within = self._add_piece(cursor, cursor.within, page)
+            yield from page.write_contents(self._clock.wall_ms())
+
+    def _add_piece(self, cursor: Cursor, within: Within, page: Page) -> Within | None:
+        """Adds the next piece, or begins the key again if its version is gone. Returns what follows."""
+        key, store, now = within.key, self._shard.store, self._clock.now_ms()
+        holders = self._ownership.holders(key)
+        if not (holders.primary and holders.in_sync):
+            refusal = NotReady(f"a collection cannot be exported: {holders.refusal}")
+            self._miss(cursor, _lost() if holders.primary else refusal)
+            return None
+        pinned = self._pins.take(cursor.export_id, key)
+        stored = pinned if pinned and version_of(pinned) == within.version else store.peek(key, now)
+        if stored is None:
+            return None
+        large = large_in(stored)
+        start = within.rank if version_of(stored) == within.version else 0
+        if large is None or not (start or page.takes(stored, now)):
+            page.add({key.encode(): stored}, bound_at(0), bound_at(0), now)
+            return None
+        piece = page.add_piece(key, stored, large, start if start < large.rows.count else 0, now)
+        if piece.is_last:
+            return None
+        if pinned is None:
+            self._pins.make_room(store.max_bytes // PINNED_SHARE)
+        self._pins.put(cursor.export_id, key, stored)
+        return Within(key, version_of(stored), piece.stop)
+
+    def _range_steps(self, cursor: Cursor, page: Page) -> Iterator[int]:
         unread, deadline = cursor.unread, self._clock.now_ms() + PAGE_MS
         foreign: list[tuple[bytes, bytes]] = []
         index: KeyIndex | None = None

@@ -46,7 +46,7 @@ from cacheservice.node.operations import (
     is_write,
 )
 from cacheservice.node.rate_limits import Bucket, refill_ms, take_tokens
-from cacheservice.node.shard import collections, expiry, merging, reading, room
+from cacheservice.node.shard import collections, expiry, merging, reading, room, uploads
 from cacheservice.node.shard.columns import Errors, Row
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.leases import version_in
@@ -184,6 +184,9 @@ def _set(shard: Shard, operation: Set, now: int) -> tuple[SetResult, Change | No
     key = operation.key
     packed = shard.store.peek(key, now)
     stored = version_of(packed) if packed is not None and is_present(packed, now) else 0
+    upload = operation.upload
+    if upload is not None and uploads.is_stored(shard, packed, upload):
+        return SetResult(True, stored), merging.confirmation(shard, key)
     reason = _rejection(shard, operation, stored)
     ttl_ms = operation.ttl_ms
     if operation.absent:
@@ -192,6 +195,10 @@ def _set(shard: Shard, operation: Set, now: int) -> tuple[SetResult, Change | No
     if reason is not None:
         if operation.lease_token:
             shard.leases.refuse(key, operation.lease_token)
+        if upload is not None:
+            uploads.drop(shard, key, upload)
+        return SetResult(False, stored, reason=reason), None
+    if upload is not None and (reason := uploads.stage(shard, key, upload, bytes(operation.value))):
         return SetResult(False, stored, reason=reason), None
     entry = expiry.new_entry(
         shard,
@@ -221,9 +228,12 @@ def _set(shard: Shard, operation: Set, now: int) -> tuple[SetResult, Change | No
         shard.namespaces.check_expiring_fields(key)
     entry.collection = True
     entry.stale_ms = entry.stale_if_error_ms = entry.load_ms = 0
-    edit = fitted(Edit(b"", [value]))
-    change = collections.put_whole(shard, key, entry, Edit(b"", [NO_IDS, *edit.parts], edit.large), now)
-    return SetResult(True, entry.version), change
+    if upload is None:
+        edit = fitted(Edit(b"", [value]))
+        whole = Edit(b"", [NO_IDS, *edit.parts], edit.large)
+    else:
+        whole = uploads.take(shard, key, upload)
+    return SetResult(True, entry.version), collections.put_whole(shard, key, entry, whole, now)
 
 
 def _rejection(shard: Shard, operation: Set, stored: int) -> NotStored | None:

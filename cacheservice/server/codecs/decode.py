@@ -16,8 +16,11 @@ from cacheservice.limits import (
     MAX_TAGS,
     MAX_TTL_SECONDS,
     MIN_PERIOD_SECONDS,
+    UPLOAD_ID_BYTES,
 )
 from cacheservice.node.collections.checks import check
+from cacheservice.node.collections.encoding import HEADER, count_in
+from cacheservice.node.collections.large import check_edited
 from cacheservice.node.collections.stored import MAX_IDS_BYTES
 from cacheservice.node.operations import (
     SHORT_FIRST,
@@ -33,6 +36,7 @@ from cacheservice.node.operations import (
     Result,
     Set,
     Touch,
+    Upload,
     Value,
     Write,
     WriteCollection,
@@ -107,7 +111,9 @@ def is_nearest(read_preference: int) -> bool:
 def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
     key = key_(request.key)
     value: Value = request.value  # Each access makes a copy, unless it is a view.
-    check_value(value, bounds)
+    upload = _upload(request, bytes(value)) if request.HasField("upload") else None
+    if upload is None:
+        check_value(value, bounds)
     condition: str = request.WhichOneof("condition") or ""
     min_replicas, absent, collection = request.min_replicas, request.absent, request.collection
     if condition == "if_version":
@@ -117,7 +123,7 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
         raise InvalidArgument.of("min_replicas", bound, str(min_replicas))
     if absent and value:
         raise InvalidArgument.of("value", "empty when absent is true", f"{len(value)} bytes")
-    if collection:
+    if collection and upload is None:
         check(bytes(value))
     decoded = Set(
         key,
@@ -135,8 +141,23 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
         absent,
         collection,
         request.exact_ttl,
+        upload,
     )
     return with_attempt(decoded, request)
+
+
+def _upload(request: pb.SetRequest | ViewedMessage, piece: bytes) -> Upload:
+    upload = request.upload
+    if not request.collection or request.absent:
+        raise InvalidArgument.of("upload", "left out unless a collection is stored", "one")
+    if len(upload.id) != UPLOAD_ID_BYTES:
+        raise InvalidArgument.of("upload.id", f"{UPLOAD_ID_BYTES} bytes", str(len(upload.id)))
+    if not upload.commit:
+        check_edited(count_in(piece, 0) if len(piece) >= HEADER.size else 0)
+        check(piece)
+    elif piece:
+        raise InvalidArgument.of("value", "empty when upload.commit is true", f"{len(piece)} bytes")
+    return Upload(upload.id, upload.pieces, upload.commit, upload.contents_bytes)
 
 
 def with_attempt(write: AnyWrite, request: Any) -> AnyWrite:

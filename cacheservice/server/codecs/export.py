@@ -15,10 +15,12 @@ from google.protobuf.message import DecodeError
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_EXPORT_PARTITIONS
 from cacheservice.node.export.columns import COLUMNS, KINDS, ColumnWriter, PageWriter
+from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.export.exporter import ID_BYTES, MAX_RANGES, Cursor
 from cacheservice.node.export.index import POINT_BYTES, bound_at
+from cacheservice.node.export.pieces import Piece, Within
 from cacheservice.node.export.sections import MAX_SECTIONS
-from cacheservice.server.codecs import decode
+from cacheservice.server.codecs import decode, encode
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import ExportCursor
 from cacheservice.wire.format import tag, varint
@@ -87,12 +89,16 @@ def _parse(data: bytes, prefix: str, shown: bytes | str) -> Cursor:
         or len(bounds) % 2
         or bounds != sorted(bounds)
         or any(len(bound) < POINT_BYTES or bound > _END for bound in bounds)
+        or (token.key and not token.key.startswith(prefix))  # The caller's rights cover only the prefix.
     ):
         raise InvalidArgument.of("page_token", "empty or a next_page_token", repr(shown))
     unread = deque((start, end) for start, end in zip(bounds[::2], bounds[1::2], strict=True) if start < end)
     history = token.founded, token.lost_in
-    missing, rate = tuple(token.missing), token.rows_per_second
-    return Cursor(token.export_id, prefix, history, unread, missing, rate, sections=token.sections)
+    cursor = Cursor(token.export_id, prefix, history, unread, tuple(token.missing), token.rows_per_second)
+    cursor.sections = token.sections
+    if token.key:
+        cursor.within = Within(decode.key_(token.key, "page_token"), token.version, token.rank)
+    return cursor
 
 
 def scan_token_of(cursor: Cursor) -> str:
@@ -100,6 +106,7 @@ def scan_token_of(cursor: Cursor) -> str:
 
 
 def token_of(cursor: Cursor) -> bytes:
+    key, version, rank = cursor.within or ("", 0, 0)
     return ExportCursor(
         export_id=cursor.export_id,
         founded=cursor.history[0],
@@ -108,12 +115,37 @@ def token_of(cursor: Cursor) -> bytes:
         missing=cursor.missing,
         rows_per_second=cursor.rows_per_second,
         sections=cursor.sections,
+        key=key,
+        version=version,
+        rank=rank,
     ).SerializeToString()
+
+
+def scan_page(entries: EntryPage, cursor: Cursor) -> pb.ScanResponse:
+    response = encode.page(entries, scan_token_of(cursor) if cursor.has_more else "")
+    response.unreachable.extend(cursor.missing)
+    if entries.piece is not None:
+        response.entries[0].value = entries.piece_value
+        response.entries[0].piece.CopyFrom(_piece(entries.piece))
+    elif entries.without_values:
+        for entry in response.entries:
+            if entry.key in entries.without_values:
+                within = Within(entry.key, 0, 0)
+                alone = Cursor(cursor.export_id, cursor.prefix, cursor.history, deque(), within=within)
+                entry.pieces_token = scan_token_of(alone)
+                entry.ClearField("value")
+    return response
+
+
+def _piece(piece: Piece) -> pb.Piece:
+    return pb.Piece(first_element=piece.start, last=piece.is_last, contents_bytes=piece.contents_bytes)
 
 
 def page(writer: PageWriter, cursor: Cursor, next_node_id: str) -> Page:
     response = pb.ExportResponse(rows=writer.rows, incomplete=bool(cursor.missing))
-    if cursor.unread:
+    if writer.piece is not None:
+        response.piece.CopyFrom(_piece(writer.piece))
+    if cursor.has_more:
         response.next_page_token, response.next_node_id = token_of(cursor), next_node_id
     return Page(response, [part for column in writer.columns for part in _column(column) if part])
 

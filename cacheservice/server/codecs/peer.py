@@ -104,6 +104,9 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                 request.if_present = True
             elif operation.if_version:
                 request.if_version = operation.if_version
+            if (upload := operation.upload) is not None:
+                request.upload.id, request.upload.pieces = upload.id, upload.pieces
+                request.upload.commit, request.upload.contents_bytes = upload.commits, upload.contents_bytes
             message.set.CopyFrom(request)
         case Delete(key=key, if_version=if_version):
             message.delete.CopyFrom(cache_pb2.DeleteRequest(key=key, if_version=if_version or None))

@@ -15,8 +15,7 @@ from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
-from cacheservice.tools.importers.packing import TOO_MANY, UnsupportedValue
+from cacheservice.tools.importers.packing import UnsupportedValue
 from cacheservice.tools.importers.rdb import Hash, SortedSet, parse_dump_elements
 from cacheservice.tools.importers.source import MAX_SOURCE_VALUE_BYTES, TOO_LARGE, SourceFailed
 
@@ -24,8 +23,10 @@ _LINE_BYTES: Final = 1_024
 _MAX_MANIFEST_BYTES: Final = 1024 * 1024
 
 _CACHED_KEYS: Final = 10_000
-_CACHED_BYTES: Final = 32 * 1024 * 1024
+_CACHED_BYTES = 32 * 1024 * 1024
 """Size of the cached values and applied commands at which Keyspace spills to disk."""
+MAX_SPILLED_BYTES = 4 * 1024 * 1024
+"""A larger value stays in memory once a command has needed it. Otherwise each command might load it anew."""
 
 Arguments = Sequence[bytes]
 
@@ -195,6 +196,8 @@ class Keyspace:
         """Storage number by database number, for databases that SWAPDB has exchanged."""
         self._cached: dict[tuple[int, bytes], StoredKey | None] = {}
         self._bytes = 0
+        self._large: set[tuple[int, bytes]] = set()
+        """The cached records that are not spilled."""
 
     def peek(self, database: int, name: bytes) -> StoredKey | None:
         """Returns a key's record without loading its value from the RDB file; None if it does not exist.
@@ -205,7 +208,7 @@ class Keyspace:
         if place not in self._cached:
             row = self._file.execute("SELECT stored FROM keys WHERE space = ? AND name = ?", place).fetchone()
             self._cached[place] = StoredKey(*pickle.loads(row[0])) if row else None
-            self._bytes += len(row[0]) if row else 0
+            self._loaded(place, len(row[0]) if row else 0)
         return self._cached[place]
 
     def get(self, database: int, name: bytes) -> StoredKey | None:
@@ -213,8 +216,14 @@ class Keyspace:
         stored = self.peek(database, name)
         if stored and isinstance(stored.value, RdbReference):
             stored.value = self._load(stored.value)
-            self._bytes += len(pickle.dumps(stored.value))
+            self._loaded((self._space(database), name), len(pickle.dumps(stored.value)))
         return stored
+
+    def _loaded(self, place: tuple[int, bytes], size: int) -> None:
+        if size > MAX_SPILLED_BYTES:
+            self._large.add(place)
+        else:
+            self._bytes += size
 
     def put(self, database: int, name: bytes, stored: StoredKey | None) -> None:
         """Stores a key's record, or deletes the key if `stored` is None."""
@@ -223,8 +232,10 @@ class Keyspace:
     def spill_if_full(self, added_bytes: int) -> None:
         """Writes the cached records to disk if they exceed their memory bound. Call it between commands."""
         self._bytes += added_bytes
-        if len(self._cached) >= _CACHED_KEYS or self._bytes >= _CACHED_BYTES:
+        if len(self._cached) - len(self._large) >= _CACHED_KEYS or self._bytes >= _CACHED_BYTES:
+            kept = {place: self._cached.pop(place) for place in self._large if self._cached[place]}
             self._write()
+            self._cached, self._large = kept, set(kept)
 
     def flush(self, database: int | None) -> None:
         """Deletes the keys of one database, or of all databases if `database` is None."""
@@ -263,7 +274,7 @@ class Keyspace:
             "REPLACE INTO keys VALUES (?, ?, ?)",
             ((*place, pickle.dumps((stored.value, stored.expires_ms))) for place, stored in cached if stored),
         )
-        self._cached, self._bytes = {}, 0
+        self._cached, self._bytes, self._large = {}, 0, set()
 
 
 class AofReplay:
@@ -342,8 +353,6 @@ class AofReplay:
         result = None
         try:
             result = change(value, *arguments)
-            if kind is not bytearray and len(value) > MAX_ELEMENTS_AT_ONCE:
-                raise UnsupportedValue(TOO_MANY)
         except UnsupportedValue as reason:
             stored.value = LeftOut(str(reason))
         self._keys.put(self.database, key, stored if stored.value or kind is bytearray else None)

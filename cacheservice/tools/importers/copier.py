@@ -14,27 +14,19 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cacheservice.client import Client
-from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.pacer import Pacer, batch_size
-from cacheservice.errors import (
-    AnswerTooLarge,
-    CacheServiceError,
-    DeadlineExceeded,
-    InvalidArgument,
-    Overloaded,
-    ResourceExhausted,
-    Unavailable,
-    WrongKind,
-)
+from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, ResourceExhausted, WrongKind
+from cacheservice.tools.importers.retries import RETRIED, call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
-from cacheservice.tools.importers.writer import release_leases
+from cacheservice.tools.importers.uploads import upload
+from cacheservice.tools.importers.writer import release_leases, renewing
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_status
 
@@ -42,20 +34,15 @@ MAX_PAGE_ENTRIES = 500
 MAX_PAGE_BYTES = 1024 * 1024
 """Maximum size of the values that are copied together; the last one may exceed it."""
 MAX_PAGES_AT_A_TIME = 4
-GIVE_UP_SECONDS = 60.0
-"""How long calls to an unavailable cluster are retried."""
 RECHECK_SECONDS = 0.5
 """Initial delay before copied entries are checked for changes in the source. It doubles with each check."""
 MAX_CHECKS = 5
 """Maximum number of retries for an entry that changed, or whose write failed with a transient error."""
 
 _MIN_TTL_SECONDS = 0.001
-_TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded, AnswerTooLarge)
 _TOKEN = "page_token"
 _COPIED, _KEPT = "copied", "kept"
 _LOADED_ELSEWHERE = "a program was loading the value"
-
-Response = TypeVar("Response")
 
 
 class _PositionLost(Exception):
@@ -142,7 +129,7 @@ class Copier:
         """Copies until the scan ends or `stop` is called. Calls `on_page` after each page.
 
         If the source rejects `position`, the scan restarts, and entries already copied are counted again as
-        kept. Raises CacheServiceError if a cluster is unavailable for GIVE_UP_SECONDS.
+        kept. Raises CacheServiceError if a cluster is unavailable for a minute.
         """
         while True:
             try:
@@ -200,6 +187,7 @@ class Copier:
         read_at = time.monotonic()
         found = await self._find(keys, page, with_values=True)
         writes: list[tuple[_CopiedEntry, int, pb.SetRequest]] = []
+        large: list[tuple[pb.EntryInfo, _TargetState]] = []
         for entry in found:
             state = states[entry.key]
             copy = page.copies.setdefault(entry.key, _CopiedEntry())
@@ -207,18 +195,57 @@ class Copier:
                 _record_error(copy, entry.version, state)
             elif not (state.version or state.is_free):
                 copy.outcome, copy.source_version = _LOADED_ELSEWHERE, 0
-            elif request := _request(entry, state, copy, read_at):
-                writes.append((copy, entry.version, request))
-            else:
+            elif (request := _request(entry, state, copy, read_at)) is None:
                 copy.outcome, copy.source_version = _KEPT, entry.version
-        used = {request.lease_token for _, _, request in writes}
+            elif entry.pieces_token:
+                large.append((entry, state))
+            else:
+                writes.append((copy, entry.version, request))
+        tokens = {entry.key: state.token for entry, state in large}
+        used = {request.lease_token for _, _, request in writes} | set(tokens.values())
         unused = {
             key: state.token
             for key, state in states.items()
             if isinstance(state, _TargetState) and state.token not in used
         }
         await release_leases(self._target.nodes, unused)
-        await self._write(writes)
+        with renewing(self._target.nodes, tokens):
+            await self._write(writes)
+            for entry, state in large:
+                copy = page.copies[entry.key]
+                try:
+                    await self._copy_large(entry.pieces_token, state, copy)
+                except CacheServiceError as error:
+                    _record_error(copy, entry.version, error)
+                if not copy.outcome:
+                    del page.copies[entry.key]
+                await release_leases(self._target.nodes, {entry.key: state.token})
+
+    async def _copy_large(self, token: str, state: _TargetState, copy: _CopiedEntry) -> None:
+        """Copies a collection in pieces. It records no outcome if that is gone from the source."""
+        read_at = time.monotonic()
+        first = await self._piece(token)
+        for entry in first.entries:
+            request = _request(entry, state, copy, read_at)
+            if request is None:
+                copy.outcome, copy.source_version = _KEPT, entry.version
+            elif not entry.HasField("piece"):
+                await self._write([(copy, entry.version, request)])
+            elif done := await upload(self._target, request, self._pieces(first), entry.piece.contents_bytes):
+                _record_outcome(copy, entry.version, done)
+
+    async def _pieces(self, page: pb.ScanResponse) -> AsyncIterator[bytes]:
+        """Yields the piece of this page and those that follow. Raises NotReady if their version is lost."""
+        yield page.entries[0].value
+        while page.next_page_token:
+            page = await self._piece(page.next_page_token)
+            if not (page.entries and page.entries[0].piece.first_element):
+                raise NotReady("the source has lost the version of a collection that was being copied")
+            yield page.entries[0].value
+
+    async def _piece(self, token: str) -> pb.ScanResponse:
+        request = pb.ScanRequest(prefix=self._prefix, page_token=token, include_values=True)
+        return await self._scan(request)
 
     async def _find(
         self, keys: Collection[str], page: _Page, *, with_values: bool = False
@@ -283,26 +310,24 @@ class Copier:
                 await self._write(writes[middle:])
             return
         for (copy, version, _), result in zip(writes, response.results, strict=True):
-            written = result.response
             if result.HasField("error"):
                 _record_error(copy, version, from_status(result.error))
-            elif written.outcome == pb.SET_OUTCOME_STORED:
-                copy.outcome, copy.source_version, copy.target_version = _COPIED, version, written.version
-            elif written.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
-                copy.outcome, copy.source_version = "LEASE_UNKNOWN", 0
             else:
-                copy.outcome, copy.source_version = _KEPT, version
+                _record_outcome(copy, version, result.response)
 
     async def _list(self, position: str, size: int, *, with_values: bool = False) -> pb.ScanResponse:
         request = pb.ScanRequest(
             prefix=self._prefix, page_size=size, page_token=position, include_values=with_values
         )
         try:
-            page = await call_with_retries(lambda: self._source.scan_page(request))
+            return await self._scan(request)
         except InvalidArgument as error:
             if position:
                 raise _PositionLost from error
             raise
+
+    async def _scan(self, request: pb.ScanRequest) -> pb.ScanResponse:
+        page = await call_with_retries(lambda: self._source.scan_page(request))
         self.unreachable = tuple(sorted({*self.unreachable, *page.unreachable}))
         return page
 
@@ -318,19 +343,6 @@ class Copier:
         self.is_complete = not page.next_token
 
 
-async def call_with_retries(call: Callable[[], Awaitable[Response]]) -> Response:
-    """Retries an idempotent call after transient errors, with backoff, for up to GIVE_UP_SECONDS."""
-    pauses = Backoff(0.1, 2.0)
-    give_up_at = time.monotonic() + GIVE_UP_SECONDS
-    while True:
-        try:
-            return await call()
-        except _TRANSIENT:
-            if time.monotonic() > give_up_at:
-                raise
-            await asyncio.sleep(pauses.next())
-
-
 async def _read(cluster: Client, request: pb.BatchGetRequest) -> dict[str, pb.GetResult]:
     response = await call_with_retries(
         lambda: cluster.nodes.call(
@@ -340,9 +352,18 @@ async def _read(cluster: Client, request: pb.BatchGetRequest) -> dict[str, pb.Ge
     return dict(zip(request.keys, response.results, strict=True))
 
 
+def _record_outcome(copy: _CopiedEntry, version: int, written: pb.SetResponse) -> None:
+    if written.outcome == pb.SET_OUTCOME_STORED:
+        copy.outcome, copy.source_version, copy.target_version = _COPIED, version, written.version
+    elif written.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
+        copy.outcome, copy.source_version = "LEASE_UNKNOWN", 0
+    else:
+        copy.outcome, copy.source_version = _KEPT, version
+
+
 def _record_error(copy: _CopiedEntry, version: int, error: CacheServiceError) -> None:
     copy.outcome = reason_of(error)
-    copy.source_version = 0 if isinstance(error, _TRANSIENT) else version
+    copy.source_version = 0 if isinstance(error, RETRIED) else version
 
 
 def _request(

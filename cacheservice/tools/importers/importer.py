@@ -9,6 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from math import inf
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
@@ -138,7 +139,7 @@ class Importer:
             return {key: values[sources[key]] for key in keys if sources[key] in values}
 
         loop = asyncio.get_running_loop()
-        give_up_at = loop.time() + GIVE_UP_SECONDS
+        give_up_at = inf
         backoff = Backoff(0.1, 2.0)
         left = list(sources)
         while left:
@@ -148,7 +149,8 @@ class Importer:
                 return
             if self.is_stopped:
                 raise ImportStopped
-            if loop.time() > give_up_at:
+            give_up_at = min(give_up_at, loop.time() + GIVE_UP_SECONDS)  # One attempt may take longer.
+            if loop.time() >= give_up_at:
                 _give_up(postponed, batch.tally)
                 return
             await asyncio.sleep(backoff.next())

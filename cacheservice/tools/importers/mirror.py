@@ -26,7 +26,6 @@ from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.clock import Clock, SystemClock
 from cacheservice.errors import CacheServiceError, Unavailable
-from cacheservice.tools.importers.copier import call_with_retries
 from cacheservice.tools.importers.importer import (
     GIVE_UP_SECONDS,
     Importer,
@@ -37,6 +36,7 @@ from cacheservice.tools.importers.importer import (
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.redis_server import RedisSource
 from cacheservice.tools.importers.redis_stream import ReplicationStream
+from cacheservice.tools.importers.retries import call_with_retries
 from cacheservice.tools.importers.source import MAX_BATCH_KEYS, SourceFailed, SourceRefused, SourceStale
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.tools.importers.writer import TRANSIENT, EntryWriter, Postponed, ReadSource
@@ -94,7 +94,9 @@ class Mirror:
         """Whether reading the replication stream has ended after `stop`."""
         self._read_offset = 0
         """Replication offset up to which changed keys have been queued."""
-        self._open_source = partial(RedisSource, url, rules.selects, clock, batch_keys(rate), password)
+        self._open_source = partial(
+            RedisSource, url, rules.selects, clock, batch_keys(rate), password, is_followed=True
+        )
         self._nodes = client.nodes
         self._writer = MirrorWriter(client, clock, xxh3_64_hexdigest(self._stream.address.encode()))
         self._rules = rules
@@ -490,7 +492,6 @@ class MirrorWriter(EntryWriter):
     def __init__(self, client: Client, clock: Clock, name: str) -> None:
         """`name`, of at most 64 bytes, distinguishes mirrors that write to the same cluster."""
         super().__init__(client, clock, overwrite=True)
-        self._client = client
         self._tags = f"mirror:{name}:"
         self._tag = ""
         self._left_out: set[str] = set()

@@ -7,27 +7,29 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from io import BytesIO
-from itertools import islice
 from math import inf, isnan, nan
 from struct import iter_unpack, unpack
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from crcmod import mkCrcFun
 
-from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.tools.importers.lzf import decompress
 from cacheservice.tools.importers.packing import (
-    MAX_COLLECTION_BYTES,
-    TOO_MANY,
-    TOO_MANY_BYTES,
     Field,
+    Pieces,
     UnsupportedValue,
     packed_hash,
     packed_list,
     packed_set,
     packed_sorted_set,
 )
-from cacheservice.tools.importers.source import MAX_SOURCE_VALUE_BYTES, TOO_LARGE, SourceFailed, SourceValue
+from cacheservice.tools.importers.source import (
+    MAX_SOURCE_VALUE_BYTES,
+    TOO_LARGE,
+    SourceFailed,
+    SourceValue,
+    collection_value,
+)
 
 # Primitives: lengths and strings. Files are read in chunks, and every size is checked before allocation.
 
@@ -407,8 +409,6 @@ def _digits(data: bytes, at: int, size: int) -> bytes:
 # Hashes, lists, sets and sorted sets.
 
 
-_MAX_READ_BYTES: Final = MAX_COLLECTION_BYTES + 40 * MAX_ELEMENTS_AT_ONCE
-"""Most bytes to read for one collection: the cluster's size limit plus the overhead of compact encodings."""
 _SPECIAL_SCORES: Final = {253: nan, 254: inf, 255: -inf}
 _PLAIN_NODE, _PACKED_NODE = 1, 2
 
@@ -427,42 +427,27 @@ Elements = Hash | SortedSet | set[bytes] | deque[bytes]
 
 
 class _CollectionReader:
-    """Reads the parts of one collection. Raises UnsupportedValue once it exceeds the cluster's limits."""
+    """Reads the parts of one collection. Raises UnsupportedValue for an element that no node accepts."""
 
     def __init__(self, reader: RdbReader) -> None:
         self.reader = reader
-        self._bytes_left = _MAX_READ_BYTES
 
     def each(self) -> range:
         """Reads the number of elements that follow."""
-        count = self.reader.length()
-        if count > MAX_ELEMENTS_AT_ONCE:
-            raise UnsupportedValue(TOO_MANY)
-        return range(count)
+        return range(self.reader.length())
 
     def string(self) -> bytes:
-        string = self.reader.string_up_to(self._bytes_left)
+        string = self.reader.string_up_to(MAX_SOURCE_VALUE_BYTES)
         if string is None:
-            raise UnsupportedValue(TOO_MANY_BYTES)
-        self._bytes_left -= len(string)
+            raise UnsupportedValue(TOO_LARGE)
         return string
 
     def time(self) -> int:
         return int.from_bytes(self.reader.take(8), "little", signed=True)
 
     def rows(self, form: Compact, width: int) -> Iterator[tuple[bytes, ...]]:
-        """Reads a compact string, in which each element has `width` entries."""
-        entries = _at_most(form(self.string()), width * MAX_ELEMENTS_AT_ONCE)
-        if len(entries) % width:
-            raise ValueError("the last element of a collection is incomplete")
-        return zip(*[iter(entries)] * width, strict=True)
-
-
-def _at_most(entries: Iterable[bytes], limit: int = MAX_ELEMENTS_AT_ONCE) -> list[bytes]:
-    found = list(islice(entries, limit + 1))
-    if len(found) > limit:
-        raise UnsupportedValue(TOO_MANY)
-    return found
+        """Reads a compact string, in which each element has `width` entries. Raises ValueError."""
+        return zip(*[form(self.string())] * width, strict=True)
 
 
 def _quicklist(parts: _CollectionReader) -> Iterator[bytes]:
@@ -548,9 +533,9 @@ def read_elements(reader: RdbReader, value_type: int, kind: str) -> Elements | b
         if value_type in _HASHES:
             return Hash((name, (value, expires)) for name, value, expires in _HASHES[value_type](parts))
         if value_type in _SETS:
-            return set(_at_most(_SETS[value_type](parts)))
+            return set(_SETS[value_type](parts))
         if value_type in _LISTS:
-            return deque(_at_most(_LISTS[value_type](parts)))
+            return deque(_LISTS[value_type](parts))
         if value_type in _SORTED_SETS:
             return SortedSet((member, _score(score)) for member, score in _SORTED_SETS[value_type](parts))
     except ValueError as error:
@@ -558,13 +543,33 @@ def read_elements(reader: RdbReader, value_type: int, kind: str) -> Elements | b
     raise UnsupportedValue(kind)
 
 
-def packed_elements(elements: Elements, wall_ms: int) -> bytes:
-    """Encodes a parsed collection in the nodes' storage format; b"" if empty. Raises UnsupportedValue."""
+def read_packed(reader: RdbReader, value_type: int, kind: str, wall_ms: int) -> Pieces | bytearray:
+    """Like `read_elements`, but encodes a collection as it is read, so that its size does not matter."""
+    parts = _CollectionReader(reader)
+    try:
+        if kind == "string":
+            return bytearray(parts.string())
+        if value_type in _HASHES:
+            return packed_hash(_HASHES[value_type](parts), wall_ms)
+        if value_type in _SETS:
+            return packed_set(_SETS[value_type](parts))
+        if value_type in _LISTS:
+            return packed_list(_LISTS[value_type](parts))
+        if value_type in _SORTED_SETS:
+            rows = _SORTED_SETS[value_type](parts)
+            return packed_sorted_set((member, _score(score)) for member, score in rows)
+    except ValueError as error:
+        raise reader.error(str(error)[:100]) from None
+    raise UnsupportedValue(kind)
+
+
+def packed_elements(elements: Elements, wall_ms: int) -> Pieces:
+    """Encodes a parsed collection in the nodes' storage format. Raises UnsupportedValue."""
     if isinstance(elements, Hash):
         return packed_hash(((name, *field) for name, field in elements.items()), wall_ms)
     if isinstance(elements, SortedSet):
-        return packed_sorted_set(elements)
-    return packed_set(elements) if isinstance(elements, set) else packed_list(list(elements))
+        return packed_sorted_set(elements.items())
+    return packed_set(elements) if isinstance(elements, set) else packed_list(elements)
 
 
 # DUMP payloads: an RDB value, the RDB version, and a checksum.
@@ -583,22 +588,26 @@ def parse_dump(dump: bytes, expires_ms: int, wall_ms: int) -> SourceValue | None
 
     Raises UnsupportedValue or UnreadableRdb.
     """
-    value = parse_dump_elements(dump)
+    value = read_packed(*_opened_dump(dump), wall_ms)
     if isinstance(value, bytearray):
         return SourceValue(bytes(value), expires_ms)
-    packed = packed_elements(value, wall_ms)
-    return SourceValue(packed, expires_ms, is_collection=True) if packed else None
+    return collection_value(value, expires_ms)
 
 
 def parse_dump_elements(dump: bytes) -> Elements | bytearray:
     """Parses a DUMP payload into a string or a collection. Raises UnsupportedValue or UnreadableRdb."""
+    return read_elements(*_opened_dump(dump))
+
+
+def _opened_dump(dump: bytes) -> tuple[RdbReader, int, str]:
+    """Returns a reader at the value of a DUMP payload, its type byte, and that type's name."""
     values, records = dialect(is_valkey=int.from_bytes(dump[-10:-8], "little") >= _FIRST_OF_VALKEY)
     reader = RdbReader(BytesIO(dump))
     while (value_type := reader.byte()) in records:
         skip(reader, records[value_type])
     if value_type not in values:
         raise UnknownType(f"type {value_type} of a later version")
-    return read_elements(reader, value_type, values[value_type][0])
+    return reader, value_type, values[value_type][0]
 
 
 # Whole files.

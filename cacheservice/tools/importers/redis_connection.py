@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -82,6 +82,27 @@ def pipeline(client: AnyRedis, commands: Sequence[Command]) -> list[Any]:
     finally:
         client.connection_pool.release(connection)
     return replies
+
+
+@contextmanager
+def watched(client: AnyRedis, key: bytes) -> Iterator[Callable[[], bool] | None]:
+    """Yields a function that tells, once, whether the key has certainly not changed; None without WATCH."""
+    connection = client.connection_pool.get_connection()
+
+    def is_unchanged() -> bool:
+        try:  # No retry: another connection would not be watching.
+            return bool(_exchange(connection, [("MULTI",), ("EXEC",)])[1] == [])
+        except (redis.ConnectionError, redis.TimeoutError):
+            return False
+
+    try:
+        commands: list[Command] = [("MULTI",), ("EXEC",), ("WATCH", key)]  # EXEC ends any earlier watch.
+        replies = _exchange(connection, commands)
+        if isinstance(replies[1], Exception) and not isinstance(replies[0], Exception):
+            connection.disconnect()  # It may be within the transaction.
+        yield None if any(isinstance(reply, Exception) for reply in replies) else is_unchanged
+    finally:
+        client.connection_pool.release(connection)
 
 
 def call_required(client: AnyRedis, *command: str | bytes) -> Any:

@@ -32,7 +32,7 @@ from cacheservice.tools.importers.aof import (
     listed_files,
     manifest_of,
 )
-from cacheservice.tools.importers.packing import UnsupportedValue
+from cacheservice.tools.importers.packing import Pieces, UnsupportedValue
 from cacheservice.tools.importers.rdb import (
     RdbLayout,
     RdbReader,
@@ -42,6 +42,7 @@ from cacheservice.tools.importers.rdb import (
     keys_of,
     packed_elements,
     read_elements,
+    read_packed,
     skip,
 )
 from cacheservice.tools.importers.source import (
@@ -51,6 +52,7 @@ from cacheservice.tools.importers.source import (
     Position,
     SourceFailed,
     SourceValue,
+    collection_value,
 )
 from cacheservice.tools.importers.tally import KeyTally
 
@@ -64,6 +66,8 @@ _GZIP: Final = b"\x1f\x8b"
 _COMMANDS: Final = re.compile(rb"(#[^\n]*\n)*\*\d+\r\n")
 _PART_OF_AN_AOF: Final = re.compile(r"\.\d+\.(base\.(aof|rdb)|incr\.aof)(\.gz)?$")
 
+_Read = Callable[[RdbReader, int, str], Any]
+
 
 class _FileKey(NamedTuple):
     database: int
@@ -71,7 +75,7 @@ class _FileKey(NamedTuple):
     expires_ms: int
     """Expiry time in milliseconds since 1970; 0 for never."""
     read: Callable[[], Any]
-    """Loads the value: a bytearray, a collection or LeftOut."""
+    """Loads the value: a bytearray, a collection, its Pieces, or LeftOut."""
 
 
 class FileSource:
@@ -118,7 +122,7 @@ class FileSource:
                         self.other_databases[key.database] += 1
                 elif number > done and (found := self._value(key, epoch, tally)):
                     values[key.name] = found
-                    size += len(found.value)
+                    size += found.size
                 if len(values) == self._page or size >= MAX_BATCH_BYTES or number % MAX_SCANNED_KEYS == 0:
                     yield self._batch(values, tally, number)
                     values, tally, size = {}, KeyTally(), 0
@@ -208,9 +212,13 @@ class FileSource:
         for key in keys_of(reader):
             place = RdbReference(key.value_type, reader.position)
             self._progress = place.position / layout.end
-            yield _FileKey(key.database, key.name, key.expires_ms, partial(_read, reader, layout, place))
+            read = partial(_read, reader, layout, place, self._read_packed)
+            yield _FileKey(key.database, key.name, key.expires_ms, read)
             if reader.position == place.position:
                 skip(reader, key.shape)
+
+    def _read_packed(self, reader: RdbReader, value_type: int, kind: str) -> Pieces | bytearray:
+        return read_packed(reader, value_type, kind, self._clock.wall_ms())
 
     def _replayed(self, layout: RdbLayout | None, files: list[tuple[str, BinaryIO]]) -> Iterator[_FileKey]:
         """Replays AOF files and yields the resulting keys. `layout` describes their RDB base, if any."""
@@ -218,11 +226,11 @@ class FileSource:
         base.seek(layout.start if layout else 0)
         reader = RdbReader(base, piece_bytes=_HEAD_BYTES)
 
-        def load(place: RdbReference) -> Any:
+        def load(place: RdbReference, read: _Read = read_elements) -> Any:
             assert layout is not None
             position = base.tell()  # AofReader may be reading the same file.
             reader.go_to(place.position)
-            value = _read(reader, layout, place)
+            value = _read(reader, layout, place, read)
             base.seek(position)
             return value
 
@@ -253,7 +261,7 @@ class FileSource:
         for number, (database, key_name, stored) in enumerate(keyspace.items()):
             self._progress = number / total
             read = (
-                partial(load, stored.value)
+                partial(load, stored.value, self._read_packed)
                 if isinstance(stored.value, RdbReference)
                 else partial(getattr, stored, "value")
             )
@@ -282,8 +290,9 @@ class FileSource:
                     raise UnsupportedValue(value.reason)
                 if isinstance(value, bytearray):
                     return SourceValue(bytes(value), expires_ms)
-                if packed := packed_elements(value, self._clock.wall_ms()):
-                    return SourceValue(packed, expires_ms, is_collection=True)
+                pieces = value if isinstance(value, Pieces) else packed_elements(value, self._clock.wall_ms())
+                if found := collection_value(pieces, expires_ms):
+                    return found
             tally.gone += 1
         except UnsupportedValue as reason:
             tally.leave_out(str(reason), key.name)
@@ -295,10 +304,10 @@ class FileSource:
         )
 
 
-def _read(reader: RdbReader, layout: RdbLayout, place: RdbReference) -> Any:
+def _read(reader: RdbReader, layout: RdbLayout, place: RdbReference, read: _Read) -> Any:
     """Reads the value at the reader's position. For an unsupported one, rewinds and returns LeftOut."""
     try:
-        return read_elements(reader, place.value_type, layout.values[place.value_type][0])
+        return read(reader, place.value_type, layout.values[place.value_type][0])
     except UnsupportedValue as reason:
         reader.go_to(place.position)
         return LeftOut(str(reason))

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import redis
 
 from cacheservice.clock import Clock
-from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.tools.importers.packing import (
-    MAX_COLLECTION_BYTES,
-    TOO_MANY,
-    TOO_MANY_BYTES,
+    Field,
+    Pieces,
     UnsupportedValue,
     packed_hash,
     packed_list,
@@ -40,6 +39,7 @@ from cacheservice.tools.importers.redis_connection import (
     refusal,
     shards_of,
     status_of,
+    watched,
 )
 from cacheservice.tools.importers.source import (
     MAX_SOURCE_VALUE_BYTES,
@@ -49,6 +49,7 @@ from cacheservice.tools.importers.source import (
     Position,
     SourceFailed,
     SourceValue,
+    collection_value,
     split_batches,
 )
 from cacheservice.tools.importers.tally import KeyTally
@@ -56,6 +57,8 @@ from cacheservice.util.address import join_address
 
 LARGE_BYTES: Final = 128 * 1024
 """Size above which a mirror defers a collection, so that it does not delay other keys."""
+MAX_DUMPED_BYTES = 8 * 1024 * 1024
+"""Size above which a collection is read in pages, because DUMP would block the server for too long."""
 
 _COUNTS: Final = {b"hash": "HLEN", b"list": "LLEN", b"set": "SCARD", b"zset": "ZCARD"}
 """The commands that count the elements of collections, by their types."""
@@ -68,12 +71,18 @@ _MAX_SCANS: Final = 5
 """Maximum number of scans of one server. A scan starts over whenever the server may have restarted."""
 _ELEMENT_BYTES: Final = 64
 """Minimum size charged per element when batching collections, because each element takes time to parse."""
-_MAX_OVERHEAD_BYTES: Final = 256
-"""Upper bound of Redis's memory overhead per element, in addition to twice the element's size."""
 
-_PAGE: Final = 64
-"""Number of elements that are asked for at a time while a collection is measured."""
+_FIRST_PAGE: Final = 16
+_MAX_PAGE: Final = 1_000
+"""Number of elements of a collection that are asked for at a time, if they are small."""
+_PAGE_BYTES: Final = 1024 * 1024
 _SCANS: Final = {b"hash": "HSCAN", b"set": "SSCAN", b"zset": "ZSCAN"}
+_WHOLE: Final = {
+    b"hash": ("HGETALL",),
+    b"list": ("LRANGE", "0", "-1"),
+    b"set": ("SMEMBERS",),
+    b"zset": ("ZRANGE", "0", "-1", "WITHSCORES"),
+}
 _TRIES: Final = 3
 _NO_FIELD: Final = -2
 
@@ -82,17 +91,26 @@ class RedisSource:
     """Import source that lists keys with SCAN, and reads strings with GET and collections with DUMP.
 
     DUMP is atomic and includes per-field expiry. If it is forbidden, commands such as HGETALL are used.
+    A large collection is read in pages under WATCH, and with DUMP only if it has changed meanwhile.
 
     A position holds the finished servers and the current SCAN cursor. A server that has restarted is scanned
     from the start.
     """
 
     def __init__(
-        self, url: str, selects: KeyFilter, clock: Clock, page: int, password: str | None = None
+        self,
+        url: str,
+        selects: KeyFilter,
+        clock: Clock,
+        page: int,
+        password: str | None = None,
+        *,
+        is_followed: bool = False,
     ) -> None:
         """Prepares to read a redis:// or rediss:// `url`. Raises ValueError for an invalid URL.
 
-        `password` applies if the URL has none. `page` is the COUNT of each SCAN.
+        `password` applies if the URL has none. `page` is the COUNT of each SCAN. With `is_followed`, the
+        caller reads a key again after each change, so a set, sorted set or hash may change while it is read.
         """
         self.other_databases: dict[int, int] = {}
         self.gaps: list[str] = []
@@ -101,6 +119,7 @@ class RedisSource:
         self._selects = selects
         self._clock = clock
         self._page = page
+        self._is_followed = is_followed
         self._client: AnyRedis = self._connect()
         self._shards: dict[str, AnyRedis] = {}
         self._run = secrets.token_hex(8)
@@ -223,11 +242,10 @@ class RedisSource:
         self, client: AnyRedis, found: _Survey, tally: KeyTally, before: Position, after: Position
     ) -> Iterator[KeyBatch]:
         keys = [*found.strings, *found.collections.items()]
-        return split_batches(keys, partial(self._read, client, found.collections), tally, before, after)
+        return split_batches(keys, partial(self._read, client, found), tally, before, after)
 
-    def _read(
-        self, client: AnyRedis, collections: Container[bytes], keys: list[bytes]
-    ) -> dict[bytes, SourceValue]:
+    def _read(self, client: AnyRedis, survey: _Survey, keys: list[bytes]) -> dict[bytes, SourceValue]:
+        collections = survey.collections
         with redis_errors():
             values, replaced = self._strings(client, [key for key in keys if key not in collections])
             # Keys whose type changed must not look deleted: a mirror may have copied the new value already.
@@ -235,7 +253,34 @@ class RedisSource:
             values |= {key: SourceValue(b"", 0, skip_reason=why) for key, why in found.others.items() if why}
             dumped = [key for key in keys if key in collections]
             dumped += [key for key in replaced if key not in found.others]
-            return values | self._dumped(client, dumped)
+            sizes = collections | found.collections if found.collections else collections
+            for key in dumped:
+                if sizes.get(key, 0) > MAX_DUMPED_BYTES and (value := self._paged(client, key)):
+                    values[key] = value
+            return values | self._dumped(client, [key for key in dumped if key not in values])
+
+    def _paged(self, client: AnyRedis, key: bytes) -> SourceValue | None:
+        """Reads a collection in pages. Returns None if it must be read at once, or is gone."""
+        try:
+            kind = _reply(client, "TYPE", key)
+            if kind not in _COUNTS:
+                return None
+            if self._is_followed and kind != b"list":
+                return self._with_expiry(client, key, kind)
+            with watched(client, key) as is_unchanged:
+                value = self._with_expiry(client, key, kind) if is_unchanged else None
+                return value if is_unchanged and is_unchanged() else None
+        except (_TypeChanged, _Forbidden):
+            return None
+        except UnsupportedValue as reason:
+            return SourceValue(b"", 0, skip_reason=str(reason))
+
+    def _with_expiry(self, client: AnyRedis, key: bytes, kind: bytes) -> SourceValue | None:
+        pieces = _packed(client, key, kind, _pages(client, key, kind), self._clock.wall_ms())
+        for _, still, expires_ms in self._read_with_expiry(client, "TYPE", [key]):
+            if still == kind:
+                return collection_value(pieces, expires_ms)
+        return None
 
     def _strings(self, client: AnyRedis, keys: list[bytes]) -> tuple[dict[bytes, SourceValue], list[bytes]]:
         """Reads keys with GET. Returns the string values, and the keys that now hold another type."""
@@ -294,12 +339,10 @@ class _Survey:
     """Reason by key that cannot be imported; "" for a key that no longer exists."""
 
     def take_large(self) -> list[bytes]:
-        """Removes and returns the keys of large collections, including those too large to import."""
+        """Removes and returns the keys of large collections."""
         large = [key for key, size in self.collections.items() if size > LARGE_BYTES]
-        large += [key for key, reason in self.others.items() if reason == TOO_MANY_BYTES]
         for key in large:
-            self.collections.pop(key, None)
-            self.others.pop(key, None)
+            del self.collections[key]
         return large
 
 
@@ -341,27 +384,23 @@ def _measure(client: AnyRedis, kinds: Mapping[bytes, bytes], found: _Survey) -> 
     for key, count in zip(kinds, _results(client, counting), strict=True):
         if isinstance(count, UnsupportedValue):
             found.others[key] = str(count)
-        elif count and count > MAX_ELEMENTS_AT_ONCE:
-            found.others[key] = TOO_MANY
+        elif count and count * _ELEMENT_BYTES > MAX_DUMPED_BYTES:
+            found.collections[key] = count * _ELEMENT_BYTES
         else:
             counts[key] = count or 0
     sizes = _results(client, [("MEMORY", "USAGE", key, "SAMPLES", "0") for key in counts])
     for (key, count), usage in zip(counts.items(), sizes, strict=True):
-        limit = 2 * MAX_COLLECTION_BYTES + count * _MAX_OVERHEAD_BYTES
         try:
             # Unmeasured, its DUMP could take all of the server's memory.
             size = (
-                measured_size(client, key, kinds[key], limit)
+                measured_size(client, key, kinds[key], MAX_DUMPED_BYTES)
                 if isinstance(usage, UnsupportedValue)
                 else usage
             )
         except UnsupportedValue as reason:
             found.others[key] = str(reason)
             continue
-        if size and size > limit:
-            found.others[key] = TOO_MANY_BYTES
-        else:
-            found.collections[key] = max(size or 0, count * _ELEMENT_BYTES)
+        found.collections[key] = max(size or 0, count * _ELEMENT_BYTES)
 
 
 def _leave_out(others: Mapping[bytes, str], tally: KeyTally) -> None:
@@ -401,27 +440,41 @@ def _error_result(error: Exception, command: Command) -> UnsupportedValue | None
     raise refusal(str(command[0]), error)
 
 
-# Fallback for servers that forbid DUMP or MEMORY USAGE: ordinary commands, at several round trips per key.
-# These functions raise UnsupportedValue if those commands are forbidden, too.
+# Ordinary commands, at several round trips per key: for large collections, and for servers that forbid DUMP
+# or MEMORY USAGE.
 
 
 class _TypeChanged(Exception):
     """The key's type changed between TYPE and the command that reads it."""
 
 
+class _Forbidden(UnsupportedValue):
+    """The server does not allow a command that reads collections."""
+
+
+def _pages(client: AnyRedis, key: bytes, kind: bytes) -> Iterator[list[bytes]]:
+    """Yields the replies of LRANGE or a command such as HSCAN, each of about _PAGE_BYTES at most."""
+    cursor, count = 0, _FIRST_PAGE
+    while True:
+        if kind == b"list":
+            page = _reply(client, "LRANGE", key, str(cursor), str(cursor + count - 1))
+            cursor = cursor + count if len(page) == count else 0
+        else:
+            following, page = _reply(client, _SCANS[kind], key, str(cursor), "COUNT", str(count))
+            cursor = int(following)
+        yield page
+        if not cursor:
+            return
+        count = max(1, min(_MAX_PAGE, 2 * count, count * _PAGE_BYTES // (1 + sum(map(len, page)))))
+
+
 def measured_size(client: AnyRedis, key: bytes, kind: bytes, limit: int) -> int:
     """Returns the bytes in a collection's elements. Reads no further once they are more than `limit`."""
-    size, cursor = 0, 0
+    size = 0
     try:
-        while size <= limit:
-            if kind == b"list":
-                page = _reply(client, "LRANGE", key, str(cursor), str(cursor + _PAGE - 1))
-                cursor = cursor + _PAGE if len(page) == _PAGE else 0
-            else:
-                following, page = _reply(client, _SCANS[kind], key, str(cursor), "COUNT", str(_PAGE))
-                cursor = int(following)
+        for page in _pages(client, key, kind):
             size += sum(map(len, page))
-            if not cursor:
+            if size > limit:
                 break
     except _TypeChanged:
         """The later read of the key handles its new type."""
@@ -436,26 +489,28 @@ def plain_value(client: AnyRedis, key: bytes, expires_ms: int, wall_ms: int) -> 
             if kind in (b"string", b"none"):
                 value = _reply(client, "GET", key)
                 return None if value is None else SourceValue(value, expires_ms)
-            packed = _packed(client, key, kind, wall_ms)
-            return SourceValue(packed, expires_ms, is_collection=True) if packed else None
+            if kind not in _WHOLE:
+                raise UnsupportedValue(kind.decode())
+            name, *options = _WHOLE[kind]
+            whole = _reply(client, name, key, *options)
+            return collection_value(_packed(client, key, kind, [whole], wall_ms), expires_ms)
         except _TypeChanged:
             continue
     raise UnsupportedValue("value whose type keeps changing")
 
 
-def _packed(client: AnyRedis, key: bytes, kind: bytes, wall_ms: int) -> bytes:
-    if kind == b"list":
-        return packed_list(_reply(client, "LRANGE", key, "0", "-1"))
-    if kind == b"set":
-        return packed_set(_reply(client, "SMEMBERS", key))
+def _packed(client: AnyRedis, key: bytes, kind: bytes, pages: Iterable[list[bytes]], wall_ms: int) -> Pieces:
+    if kind == b"hash":
+        return packed_hash((field for flat in pages for field in _fields(client, key, flat)), wall_ms)
+    flat = chain.from_iterable(pages)
     if kind == b"zset":
-        flat = _reply(client, "ZRANGE", key, "0", "-1", "WITHSCORES")
-        return packed_sorted_set(dict(zip(flat[::2], map(float, flat[1::2]), strict=True)))
-    if kind != b"hash":
-        raise UnsupportedValue(kind.decode())
-    flat = _reply(client, "HGETALL", key)
+        return packed_sorted_set((member, float(score)) for member, score in zip(flat, flat, strict=True))
+    return packed_list(flat) if kind == b"list" else packed_set(flat)
+
+
+def _fields(client: AnyRedis, key: bytes, flat: list[bytes]) -> list[Field]:
     fields = zip(flat[::2], flat[1::2], _field_times(client, key, flat[::2]), strict=True)
-    return packed_hash(((name, value, max(0, at)) for name, value, at in fields if at != _NO_FIELD), wall_ms)
+    return [(name, value, max(0, at)) for name, value, at in fields if at != _NO_FIELD]
 
 
 def _field_times(client: AnyRedis, key: bytes, names: list[bytes]) -> list[int]:
@@ -478,5 +533,5 @@ def _checked(reply: Any, name: str) -> Any:
     if str(reply).startswith("WRONGTYPE"):
         raise _TypeChanged
     if is_refusal(reply):
-        raise UnsupportedValue(f"collection, as the server does not allow {name}")
+        raise _Forbidden(f"collection, as the server does not allow {name}")
     raise reply

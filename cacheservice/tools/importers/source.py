@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
+from cacheservice.limits import PIECE_BYTES
+from cacheservice.tools.importers.packing import Pieces
 from cacheservice.tools.importers.tally import KeyTally
 
 MAX_BATCH_KEYS: Final = 1_000
@@ -44,9 +46,22 @@ class SourceValue(NamedTuple):
     """Whether `value` is a collection in the nodes' storage format."""
     skip_reason: str = ""
     """Why the value cannot be imported, if reading it revealed that. `value` is then empty."""
+    pieces: Pieces | None = None
+    """A collection that is too large for one Set. `value` is then empty."""
+
+    @property
+    def size(self) -> int:
+        return len(self.value) if self.pieces is None else self.pieces.size
 
     def has_expired(self, now_ms: int) -> bool:
         return 0 < self.expires_ms <= now_ms
+
+
+def collection_value(pieces: Pieces, expires_ms: int) -> SourceValue | None:
+    """Returns a collection as a value to import; None if it is empty."""
+    if len(pieces) > 1 or pieces.size > 2 * PIECE_BYTES:
+        return SourceValue(b"", expires_ms, is_collection=True, pieces=pieces)
+    return SourceValue(next(iter(pieces)), expires_ms, is_collection=True) if pieces else None
 
 
 @dataclass(frozen=True, slots=True)

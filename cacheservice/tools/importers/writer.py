@@ -8,8 +8,8 @@ of querying their database.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 
 from cacheservice.client import Client
 from cacheservice.client.cluster.nodes import Nodes
@@ -28,6 +28,7 @@ from cacheservice.errors import (
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.tools.importers.source import SourceValue
 from cacheservice.tools.importers.tally import KeyTally, reason_of
+from cacheservice.tools.importers.uploads import each_of, upload
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_status
 
@@ -43,6 +44,8 @@ TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
 _NO_TOKEN = b""
 
 _RELEASED_AT_A_TIME = 32
+RENEW_SECONDS = 3.0
+"""Interval at which leases are renewed, because a large collection can take minutes."""
 
 
 class EntryWriter:
@@ -50,6 +53,7 @@ class EntryWriter:
 
     def __init__(self, client: Client, clock: Clock, *, overwrite: bool = False) -> None:
         """With `overwrite`, the source's values replace whatever the cluster has."""
+        self._client = client
         self._nodes = client.nodes
         self._clock = clock
         self._overwrite = overwrite
@@ -63,6 +67,10 @@ class EntryWriter:
             tokens, postponed = dict.fromkeys(keys, _NO_TOKEN), Postponed()
         else:
             tokens, postponed = await self._claim(keys, tally)
+        with renewing(self._nodes, tokens):
+            return postponed | await self._write_claimed(tokens, read, tally)
+
+    async def _write_claimed(self, tokens: dict[str, bytes], read: ReadSource, tally: KeyTally) -> Postponed:
         unused = dict(tokens)
         try:
             requests: list[pb.SetRequest] = []
@@ -80,10 +88,9 @@ class EntryWriter:
             failed = await self._store(requests, values, tally)
             # The next attempt takes these leases again.
             unused |= {key: tokens[key] for key in failed}
-            postponed |= failed
         finally:
             await release_leases(self._nodes, unused)
-        return postponed
+        return failed
 
     async def _claim(self, keys: list[str], tally: KeyTally) -> tuple[dict[str, bytes], Postponed]:
         """Takes the leases of keys without a value. Returns their tokens, and the keys to retry."""
@@ -120,7 +127,7 @@ class EntryWriter:
         return tokens, postponed
 
     def _request(self, key: str, found: SourceValue, token: bytes, now: int) -> pb.SetRequest:
-        ttl = min(MAX_TTL_SECONDS, (found.expires_ms - now) / 1_000) if found.expires_ms else 0
+        ttl = _ttl_seconds(found, now)
         if token:
             request = pb.SetRequest(key=key, value=found.value, ttl_seconds=ttl, lease_token=token)
         else:
@@ -134,7 +141,35 @@ class EntryWriter:
     async def _store(
         self, requests: Sequence[pb.SetRequest], values: Mapping[str, SourceValue], tally: KeyTally
     ) -> Postponed:
-        """Sends a batch of writes, and counts the outcomes in `tally`. Returns the keys to retry."""
+        """Sends the writes, and counts the outcomes in `tally`. Returns the keys to retry."""
+        small = [request for request in requests if values[request.key].pieces is None]
+        postponed = await self._store_batch(small, values, tally)
+        for request in requests:
+            if values[request.key].pieces is not None:
+                postponed |= await self._store_large(request, values[request.key], tally)
+        return postponed
+
+    async def _store_large(self, request: pb.SetRequest, found: SourceValue, tally: KeyTally) -> Postponed:
+        assert found.pieces is not None
+        key, now, postponed = request.key, self._clock.now_ms(), Postponed()
+        request.ttl_seconds = _ttl_seconds(found, now)
+        pieces = each_of(() if found.has_expired(now) else found.pieces)
+        try:
+            response = await upload(self._client, request, pieces, found.pieces.contents_bytes)
+        except CacheServiceError as error:
+            self._record_error(key, error, tally, postponed)
+        else:
+            if response is not None:
+                _record_outcome(key, found, response, tally, postponed)
+                return postponed
+            tally.gone += 1
+        if not postponed:
+            await release_leases(self._nodes, {key: request.lease_token})
+        return postponed
+
+    async def _store_batch(
+        self, requests: Sequence[pb.SetRequest], values: Mapping[str, SourceValue], tally: KeyTally
+    ) -> Postponed:
         if not requests:
             return {}
         batch = pb.BatchSetRequest(requests=requests)
@@ -150,7 +185,7 @@ class EntryWriter:
                 self._leave_out(requests[0].key, EXCEEDS_MESSAGE_LIMIT, tally)
                 await release_leases(self._nodes, {requests[0].key: requests[0].lease_token})
                 return {}
-            alone = [await self._store([request], values, tally) for request in requests]
+            alone = [await self._store_batch([request], values, tally) for request in requests]
             return {key: error for postponed in alone for key, error in postponed.items()}
         postponed: Postponed = {}
         refused: dict[str, bytes] = {}
@@ -160,14 +195,8 @@ class EntryWriter:
                 self._record_error(key, from_status(result.error), tally, postponed)
                 if key not in postponed:
                     refused[key] = request.lease_token
-            elif result.response.outcome == pb.SET_OUTCOME_STORED:
-                tally.imported += 1
-                if lost := values[key].lost:
-                    tally.record_loss(lost, key)
-            elif result.response.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
-                postponed[key] = None
             else:
-                tally.kept += 1
+                _record_outcome(key, values[key], result.response, tally, postponed)
         await release_leases(self._nodes, refused)
         return postponed
 
@@ -182,6 +211,46 @@ class EntryWriter:
 
     def _leave_out(self, key: str, reason: str, tally: KeyTally) -> None:
         tally.leave_out(reason, key)
+
+
+def _ttl_seconds(found: SourceValue, now: int) -> float:
+    return min(MAX_TTL_SECONDS, (found.expires_ms - now) / 1_000) if found.expires_ms else 0
+
+
+def _record_outcome(
+    key: str, found: SourceValue, response: pb.SetResponse, tally: KeyTally, postponed: Postponed
+) -> None:
+    if response.outcome == pb.SET_OUTCOME_STORED:
+        tally.imported += 1
+        if found.lost:
+            tally.record_loss(found.lost, key)
+    elif response.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
+        postponed[key] = None
+    else:
+        tally.kept += 1
+
+
+@contextmanager
+def renewing(nodes: Nodes, tokens: Mapping[str, bytes]) -> Iterator[None]:
+    """Renews the leases while the block runs. On errors, they may expire."""
+
+    async def renew() -> None:
+        while any(tokens.values()):
+            await asyncio.sleep(RENEW_SECONDS)
+            held = [pb.HeldLease(key=key, lease_token=token) for key, token in tokens.items() if token]
+            with suppress(CacheServiceError):
+                await send(pb.RenewLeasesRequest(leases=held))
+
+    async def send(request: pb.RenewLeasesRequest) -> None:
+        await nodes.call(
+            lambda node, timeout: node.cache.RenewLeases(request, timeout=timeout), idempotent=True
+        )
+
+    task = asyncio.create_task(renew())
+    try:
+        yield
+    finally:
+        task.cancel()
 
 
 async def release_leases(nodes: Nodes, tokens: Mapping[str, bytes]) -> None:

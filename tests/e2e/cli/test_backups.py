@@ -263,7 +263,7 @@ def test_a_hash_whose_fields_have_all_expired_counts_as_expired_and_replaces_not
 ) -> None:
     hashes = {"expired": [(b"old", b"1", 2_000)], "partly": [(b"old", b"1", 2_000), (b"kept", b"1", 0)]}
     entries = [
-        pb.EntryInfo(key=key, value=packed_hash(fields, 1_000), collection="hash")
+        pb.EntryInfo(key=key, value=next(iter(packed_hash(fields, 1_000))), collection="hash")
         for key, fields in hashes.items()
     ]
     path = tmp_path / "hashes.backup"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from cacheservice import SyncClient
@@ -31,30 +31,46 @@ def unpacked(value: bytes) -> Contents:
     return dict(zip(*PackedSortedSet(value).by_rank(), strict=True))
 
 
+def joined(pieces: Iterable[bytes]) -> Contents:
+    first, *others = map(unpacked, pieces)
+    whole: Any = first
+    for piece in others:
+        whole.extend(piece) if isinstance(whole, list) else whole.update(piece)
+    return first
+
+
 def field_times(value: bytes) -> dict[bytes, int]:
     """When those fields of a hash expire that do."""
     return {name: time for name, (_, time) in PackedHash(value, now=0).items() if time != NEVER}
 
 
 def collections_among(values: Mapping[bytes, SourceValue]) -> dict[bytes, Contents]:
-    return {key: unpacked(found.value) for key, found in values.items() if found.is_collection}
+    return {
+        key: joined(found.pieces or [found.value]) for key, found in values.items() if found.is_collection
+    }
 
 
-def packed_in(cache: SyncClient) -> dict[bytes, pb.EntryInfo]:
-    """All entries, with their values as the nodes have them."""
-    entries: dict[bytes, pb.EntryInfo] = {}
-    request = pb.ScanRequest(include_values=True, page_size=1_000)
+def scanned(cache: SyncClient, token: str = "") -> Iterator[pb.EntryInfo]:
+    request = pb.ScanRequest(include_values=True, page_size=1_000, page_token=token)
     while True:
         page = cache._run(lambda client: client.scan_page(request))
-        entries |= {entry.key.encode(): entry for entry in page.entries}
+        yield from page.entries
         if not page.next_page_token:
-            return entries
+            return
         request.page_token = page.next_page_token
 
 
+def packed_in(cache: SyncClient) -> dict[bytes, pb.EntryInfo]:
+    """All entries, with their values as the nodes have them, except for large collections."""
+    return {entry.key.encode(): entry for entry in scanned(cache)}
+
+
 def in_cluster(cache: SyncClient) -> dict[bytes, Contents]:
-    entries = packed_in(cache).items()
-    return {key: unpacked(entry.value) if entry.collection else entry.value for key, entry in entries}
+    found: dict[bytes, Contents] = {}
+    for key, entry in packed_in(cache).items():
+        pieces = scanned(cache, entry.pieces_token) if entry.pieces_token else [entry]
+        found[key] = joined(piece.value for piece in pieces) if entry.collection else entry.value
+    return found
 
 
 def in_server(client: Any) -> dict[bytes, Contents]:

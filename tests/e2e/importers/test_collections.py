@@ -17,17 +17,17 @@ from cacheservice import SyncClient
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.keys import escape
-from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
 from cacheservice.testing import NodeProcess
+from cacheservice.tools.importers import redis_server
 from cacheservice.tools.importers.importer import Importer
 from cacheservice.tools.importers.key_rules import KeyRules
-from cacheservice.tools.importers.packing import NAME_SIZE, TOO_MANY, TOO_MANY_BYTES
+from cacheservice.tools.importers.packing import NAME_SIZE
 from cacheservice.tools.importers.redis_files import FileSource
 from cacheservice.tools.importers.redis_server import RedisSource
 from cacheservice.tools.importers.source import Source
 from cacheservice.tools.importers.tally import KeyCount, KeyTally
 from cacheservice.tools.importers.writer import EntryWriter
-from tests.e2e.importers.contents import field_times, in_cluster, in_server, packed_in
+from tests.e2e.importers.contents import collections_among, field_times, in_cluster, in_server, packed_in
 from tests.e2e.importers.servers import RedisProcess
 
 NUMBERS = [
@@ -165,26 +165,53 @@ def test_what_does_not_fit_is_left_out_as_a_whole(
     client.sadd("binary", "a", b"\xff" * 257)
     client.zadd("long member", {"a": 1, "x" * 3_073: 2})
     client.hset("long", mapping={"a": 1, "x" * 3_073: 2})
-    client.rpush("above the setting", *[random.Random(7).randbytes(2**16)] * 17)
-    client.hset(
-        "one huge field", mapping={**dict.fromkeys(map(str, range(100)), b"v"), "huge": bytes(20_000_000)}
-    )
-    client.eval(f"for n = 0, {MAX_ELEMENTS_AT_ONCE} do redis.call('rpush', 'many', 1) end", 0)
+    client.hset("huge", mapping={**dict.fromkeys(map(str, range(100)), b"v"), "z": bytes(9_000_000)})
     client.sadd("fits", "a")
     tally = imported()
     assert tally.left_out.pop(NAME_SIZE).count == 3
-    left_out = {
-        "COLLECTION_TOO_LARGE": KeyCount(1, "above the setting"),
-        TOO_MANY_BYTES: KeyCount(1, "one huge field"),
-        TOO_MANY: KeyCount(1, "many"),
-    }
-    assert tally == KeyTally(imported=1, left_out=left_out)
+    [(reason, named)] = tally.left_out.items()
+    assert ("max_value_bytes" in reason, named, tally.imported) == (True, KeyCount(1, "huge"), 1)
     assert in_cluster(cache) == {b"fits": {b"a"}}
-    if imported.file is None:
-        assert client.info("commandstats")["cmdstat_dump"]["calls"] == 5
     # No lease is left for which services would have to wait.
-    for key in ("binary", "above the setting"):
+    for key in ("binary", "huge"):
         assert cache.get_or_load(key, lambda _: b"v", ttl=60, wait=0) == b"v"
+
+
+def test_large_collections_come_in_pieces(
+    imported: Importing, cache: SyncClient, server: RedisProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.tools.importers.redis_server.MAX_DUMPED_BYTES", 50_000)
+    monkeypatch.setattr("cacheservice.tools.importers.packing.MAX_HELD_BYTES", 50_000)
+    client, names = server.client, [f"member:{number:020}" for number in range(2_500)]
+    client.sadd("set", *names)
+    client.zadd("zset", {name: at % 97 / 3 for at, name in enumerate(names)})
+    client.hset("hash", mapping=dict(zip(names, reversed(names), strict=True)))
+    client.rpush("list", *names, bytes(100_000), *names)
+    client.expire("zset", 1_000)
+    assert imported() == KeyTally(imported=4)
+    assert in_cluster(cache) == in_server(client)
+    assert {entry.key for entry in cache.scan() if 900 < entry.ttl < 1_010} == {"zset"}
+    assert "cmdstat_dump" not in client.info("commandstats")
+
+
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_a_collection_that_changes_between_pages_is_not_torn(
+    server: RedisProcess, monkeypatch: pytest.MonkeyPatch, is_followed: bool
+) -> None:
+    monkeypatch.setattr(redis_server, "MAX_DUMPED_BYTES", 1_000)
+    server.client.rpush("queue", *range(3_000))
+    pages = redis_server._pages
+
+    def rotating(*arguments: Any) -> Iterator[list[bytes]]:
+        for page in pages(*arguments):
+            yield page
+            server.client.rpoplpush("queue", "queue")
+
+    monkeypatch.setattr(redis_server, "_pages", rotating)
+    source = RedisSource(server.url, KeyRules().selects, SystemClock(), 1_000, is_followed=is_followed)
+    with closing(source):
+        [batch] = source.batches(None)
+        assert collections_among(batch.read(batch.keys)) == in_server(server.client)
 
 
 def test_strings_cost_no_further_commands(server: RedisProcess) -> None:

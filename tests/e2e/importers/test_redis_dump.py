@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.tools.importers.packing import TOO_MANY, TOO_MANY_BYTES, UnsupportedValue
+from cacheservice.tools.importers.packing import UnsupportedValue
 from cacheservice.tools.importers.rdb import COLLECTION_TYPES, UnreadableRdb, parse_dump
-from cacheservice.tools.importers.source import SourceValue
+from cacheservice.tools.importers.source import TOO_LARGE, SourceValue
 from tests.e2e.importers.contents import Contents, unpacked
 
 
@@ -76,8 +76,7 @@ def test_any_entries_give_an_error_or_a_collection_that_nodes_take(
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        (b"\x02\x80" + (100_001).to_bytes(4), TOO_MANY),
-        (b"\x01\x01\xc3\x01\x80" + (20_000_000).to_bytes(4) + b"\0", TOO_MANY_BYTES),
+        (b"\x01\x01\xc3\x01\x80" + (300_000_000).to_bytes(4) + b"\0", TOO_LARGE),
         (b"\x0f\x00", "stream"),
         (b"\x63", "type 99 of a later version"),
     ],

@@ -13,7 +13,6 @@ import redis
 from cacheservice.clock import SystemClock
 from cacheservice.testing import free_port, wait_until
 from cacheservice.tools.importers.key_rules import KeyRules
-from cacheservice.tools.importers.packing import TOO_MANY_BYTES
 from cacheservice.tools.importers.redis_server import RedisSource
 from cacheservice.tools.importers.source import (
     KeyBatch,
@@ -271,9 +270,18 @@ def test_a_missing_right_is_named(server: RedisProcess) -> None:
         read(user(server, "~*", "+@all", "-scan"))
 
 
-def test_a_huge_collection_is_not_read_without_memory_usage(server: RedisProcess) -> None:
+def test_a_huge_collection_is_not_dumped_without_memory_usage(server: RedisProcess) -> None:
     server.client.rpush("list", *[bytes(200_000)] * 100)
-    assert read(user(server, "~*", "+@all", "-memory"))[1].left_out.keys() == {TOO_MANY_BYTES}
+    found = read(user(server, "~*", "+@all", "-memory"))[0]
+    assert collections_among(found) == {b"list": [bytes(200_000)] * 100}
+    assert "cmdstat_dump" not in server.client.info("commandstats")
+
+
+def test_a_huge_collection_is_read_at_once_without_transactions(server: RedisProcess) -> None:
+    server.client.rpush("list", *[bytes(200_000)] * 50)
+    for rights in ("-watch", "-multi", "-exec"):
+        found = read(user(server, "~*", "+@all", "-dump", rights))[0]
+        assert collections_among(found) == {b"list": [bytes(200_000)] * 50}
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,30 @@
+"""Repeats the calls of backups, copies and imports while a cluster is unavailable."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from cacheservice.client.cluster.channel import Backoff
+from cacheservice.errors import AnswerTooLarge, DeadlineExceeded, Overloaded, Unavailable
+
+GIVE_UP_SECONDS = 60.0
+"""How long calls to an unavailable cluster are retried."""
+RETRIED = (Unavailable, DeadlineExceeded, Overloaded, AnswerTooLarge)
+
+Response = TypeVar("Response")
+
+
+async def call_with_retries(call: Callable[[], Awaitable[Response]]) -> Response:
+    """Retries an idempotent call after transient errors, with backoff, for up to GIVE_UP_SECONDS."""
+    pauses = Backoff(0.1, 2.0)
+    give_up_at = time.monotonic() + GIVE_UP_SECONDS
+    while True:
+        try:
+            return await call()
+        except RETRIED:
+            if time.monotonic() > give_up_at:
+                raise
+            await asyncio.sleep(pauses.next())
