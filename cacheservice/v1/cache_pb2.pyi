@@ -5,7 +5,7 @@ The cache as applications see it. Any node serves any key: a node that does not 
 forwards the call to the node that does.
 
 Conventions that hold for every rpc of this file:
-  - Keys are UTF-8 text of 1 to 3,072 bytes. The namespace of a key is the text before its first
+  - Keys are UTF-8 text of 1 to 1,024 bytes. The namespace of a key is the text before its first
     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
   - Values are 0 to 8 MiB (setting max_value_bytes).
   - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
@@ -170,6 +170,10 @@ class _NotStoredReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NotSt
     """The node has not given this token for this key, or it has expired since."""
     NOT_STORED_REASON_NO_TTL: _NotStoredReason.ValueType  # 4
     """An absent entry without a time to live."""
+    NOT_STORED_REASON_STAGED: _NotStoredReason.ValueType  # 40
+    """The piece of an upload was accepted. Send the next step."""
+    NOT_STORED_REASON_UPLOAD_UNKNOWN: _NotStoredReason.ValueType  # 41
+    """The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id."""
 
 class NotStoredReason(_NotStoredReason, metaclass=_NotStoredReasonEnumTypeWrapper):
     """Why a Set stored nothing."""
@@ -186,6 +190,10 @@ NOT_STORED_REASON_LEASE_UNKNOWN: NotStoredReason.ValueType  # 3
 """The node has not given this token for this key, or it has expired since."""
 NOT_STORED_REASON_NO_TTL: NotStoredReason.ValueType  # 4
 """An absent entry without a time to live."""
+NOT_STORED_REASON_STAGED: NotStoredReason.ValueType  # 40
+"""The piece of an upload was accepted. Send the next step."""
+NOT_STORED_REASON_UPLOAD_UNKNOWN: NotStoredReason.ValueType  # 41
+"""The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id."""
 Global___NotStoredReason: _TypeAlias = NotStoredReason  # noqa: Y015
 
 class _ReleaseLeaseOutcome:
@@ -441,7 +449,7 @@ class GetRequest(_message.Message):
     KNOWN_VERSION_FIELD_NUMBER: _builtins.int
     READ_PREFERENCE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     known_version: _builtins.int
     """The version that the caller already holds. When the entry still has it the response is a HIT
     without the value. 0 or absent: always send the value.
@@ -597,9 +605,10 @@ class SetRequest(_message.Message):
     ABSENT_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     EXACT_TTL_FIELD_NUMBER: _builtins.int
+    UPLOAD_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     value: _builtins.bytes
     """The value, 0 bytes to max_value_bytes."""
     ttl_seconds: _builtins.float
@@ -653,6 +662,10 @@ class SetRequest(_message.Message):
         """Labels by which InvalidateTag removes the entry: at most 16, each 1 to 128 bytes without NUL."""
 
     @_builtins.property
+    def upload(self) -> Global___Upload:
+        """With `collection`: this request is one of several that store a collection of any size."""
+
+    @_builtins.property
     def attempt(self) -> _collections_pb2.Attempt:
         """Makes retries safe."""
 
@@ -674,17 +687,61 @@ class SetRequest(_message.Message):
         absent: _builtins.bool = ...,
         collection: _builtins.bool = ...,
         exact_ttl: _builtins.bool = ...,
+        upload: Global___Upload | None = ...,
         attempt: _collections_pb2.Attempt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "upload", b"upload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "upload", b"upload", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["if_absent", "if_present", "if_version"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_condition) -> _WhichOneofReturnType_condition | None: ...
 
 Global___SetRequest: _TypeAlias = SetRequest  # noqa: Y015
+
+@_typing.final
+class Upload(_message.Message):
+    """A step in storing a collection in pieces. Send one Set for each piece, in order, and then one with `commit`, all
+    with the same condition and lease. Readers see nothing before that, and then the whole collection, with the time
+    to live and tags of that last request. Each step may be repeated, the last one for a minute.
+
+    A piece is a collection of at most 10,000 elements, which only max_message_bytes limits in size. Those of a list
+    are appended; others replace earlier elements of the same name. Pieces count towards the namespace's memory, and
+    are dropped after 30 seconds without a step.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    PIECES_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    CONTENTS_BYTES_FIELD_NUMBER: _builtins.int
+    id: _builtins.bytes
+    """16 random bytes, the same in all steps."""
+    pieces: _builtins.int
+    """The number of pieces before this step."""
+    commit: _builtins.bool
+    """True: stores the collection. `value` must be empty."""
+    contents_bytes: _builtins.int
+    """The least memory that the whole collection takes, or 0. If the namespace is smaller, the step fails with
+    RESOURCE_EXHAUSTED before anything is evicted.
+    """
+    def __init__(
+        self,
+        *,
+        id: _builtins.bytes = ...,
+        pieces: _builtins.int = ...,
+        commit: _builtins.bool = ...,
+        contents_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "contents_bytes", b"contents_bytes", "id", b"id", "pieces", b"pieces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Upload: _TypeAlias = Upload  # noqa: Y015
 
 @_typing.final
 class SetResponse(_message.Message):
@@ -734,7 +791,7 @@ class ReleaseLeaseRequest(_message.Message):
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     lease_token: _builtins.bytes
     """The lease's token."""
     error: _builtins.str
@@ -800,7 +857,7 @@ class HeldLease(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     lease_token: _builtins.bytes
     """The lease's token."""
     def __init__(
@@ -879,7 +936,7 @@ class DeleteRequest(_message.Message):
     IF_VERSION_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     if_version: _builtins.int
     """Remove only the entry with this version. Absent: whatever is there. Not 0."""
     @_builtins.property
@@ -945,7 +1002,7 @@ class TouchRequest(_message.Message):
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     ttl_seconds: _builtins.float
     """Seconds from now; bounds and meaning of 0 as in SetRequest."""
     @_builtins.property
@@ -1012,7 +1069,7 @@ class IncrementRequest(_message.Message):
     IF_PRESENT_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     delta: _builtins.int
     """The amount to add; may be negative. 0 reads the counter, and creates it when absent."""
     initial: _builtins.int
@@ -1099,7 +1156,7 @@ class RateLimitRequest(_message.Message):
     COST_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     limit: _builtins.int
     """Tokens per period, at least 1."""
     period_seconds: _builtins.float
@@ -1723,7 +1780,7 @@ class FlatRequest(_message.Message):
     third: _builtins.int
     """See FlatKind."""
     key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
+    """The key, 1 to 1,024 bytes."""
     value: _builtins.bytes
     """See FlatKind."""
     def __init__(
@@ -2447,7 +2504,7 @@ class WatchRequest(_message.Message):
     """
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Key prefixes of 1 to 3,072 bytes, at most 100; none means every key. Invalidations by tag are sent
+        """Key prefixes of 1 to 1,024 bytes, at most 100; none means every key. Invalidations by tag are sent
         whatever the prefixes.
         """
 
@@ -2716,7 +2773,7 @@ class InvalidatePrefixRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     OVER_SECONDS_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
-    """The prefix, 1 to 3,072 bytes. To remove everything, use AdminService.Flush."""
+    """The prefix, 1 to 1,024 bytes. To remove everything, use AdminService.Flush."""
     over_seconds: _builtins.float
     """As InvalidateTagRequest.over_seconds."""
     def __init__(
@@ -2815,16 +2872,17 @@ class EntryInfo(_message.Message):
     LOAD_SECONDS_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    PIECES_TOKEN_FIELD_NUMBER: _builtins.int
+    PIECE_FIELD_NUMBER: _builtins.int
     STALE_IF_ERROR_SECONDS_FIELD_NUMBER: _builtins.int
     ABSENT_FIELD_NUMBER: _builtins.int
     EXPIRED_SECONDS_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     HELD_BYTES_FIELD_NUMBER: _builtins.int
-    ELEMENT_COUNT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     value_bytes: _builtins.int
-    """The value's length in bytes. For a collection, the memory of its elements."""
+    """The value's length in bytes."""
     version: _builtins.int
     """The version."""
     ttl_seconds: _builtins.float
@@ -2838,7 +2896,12 @@ class EntryInfo(_message.Message):
     load_seconds: _builtins.float
     """The load_seconds with which the entry was written."""
     value: _builtins.bytes
-    """Its value, when asked for."""
+    """Its value, when asked for, unless there is a pieces_token."""
+    pieces_token: _builtins.str
+    """In place of the value of a large collection: the page_token of a scan, with the same prefix, of only this key.
+    Each of its pages has the entry with one `piece` as its value. If the key has since got a value that needs no
+    pieces, or none, the scan ends with that.
+    """
     stale_if_error_seconds: _builtins.float
     """Seconds past the time to live during which it is kept for the case that its value cannot be loaded."""
     absent: _builtins.bool
@@ -2853,11 +2916,13 @@ class EntryInfo(_message.Message):
     """The value's size in the node's memory, in bytes: less than value_bytes if it is compressed. Always value_bytes
     for a caller that may not read all keys.
     """
-    element_count: _builtins.int
-    """The number of a collection's members, fields or elements, with expired fields that no write has removed yet."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""
+
+    @_builtins.property
+    def piece(self) -> Global___Piece:
+        """Set if `value` has only some elements of the collection."""
 
     def __init__(
         self,
@@ -2872,16 +2937,17 @@ class EntryInfo(_message.Message):
         load_seconds: _builtins.float = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
         value: _builtins.bytes | None = ...,
+        pieces_token: _builtins.str = ...,
+        piece: Global___Piece | None = ...,
         stale_if_error_seconds: _builtins.float = ...,
         absent: _builtins.bool = ...,
         expired_seconds: _builtins.float = ...,
         collection: _builtins.str = ...,
         held_bytes: _builtins.int = ...,
-        element_count: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "piece", b"piece", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "absent", b"absent", "age_seconds", b"age_seconds", "collection", b"collection", "element_count", b"element_count", "expired_seconds", b"expired_seconds", "held_bytes", b"held_bytes", "idle_seconds", b"idle_seconds", "key", b"key", "load_seconds", b"load_seconds", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "absent", b"absent", "age_seconds", b"age_seconds", "collection", b"collection", "expired_seconds", b"expired_seconds", "held_bytes", b"held_bytes", "idle_seconds", b"idle_seconds", "key", b"key", "load_seconds", b"load_seconds", "piece", b"piece", "pieces_token", b"pieces_token", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
     _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
@@ -2928,6 +2994,39 @@ class ScanResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScanResponse: _TypeAlias = ScanResponse  # noqa: Y015
+
+@_typing.final
+class Piece(_message.Message):
+    """Some elements of a large collection. Consecutive pages have its pieces, all of one version. If that version is lost,
+    as by a failover, the key begins again or is left out: discard its earlier pieces at any page that has no piece,
+    or one whose first_element is 0. The entry's times count only in the first piece.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_ELEMENT_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    CONTENTS_BYTES_FIELD_NUMBER: _builtins.int
+    first_element: _builtins.int
+    """The number of elements in earlier pieces, including hash fields that have expired."""
+    last: _builtins.bool
+    """Whether the collection is complete with this piece."""
+    contents_bytes: _builtins.int
+    """The least memory that the whole collection takes on a node."""
+    def __init__(
+        self,
+        *,
+        first_element: _builtins.int = ...,
+        last: _builtins.bool = ...,
+        contents_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents_bytes", b"contents_bytes", "first_element", b"first_element", "last", b"last"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Piece: _TypeAlias = Piece  # noqa: Y015
 
 @_typing.final
 class ExportRequest(_message.Message):
@@ -3027,6 +3126,7 @@ class ExportResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     NEXT_NODE_ID_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
+    PIECE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     rows: _builtins.int
     """The number of entries. May be 0 before the end."""
@@ -3042,6 +3142,10 @@ class ExportResponse(_message.Message):
     def columns(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExportColumn]:
         """The columns, in the order of the request."""
 
+    @_builtins.property
+    def piece(self) -> Global___Piece:
+        """Set if the page has one row, whose members, elements and scores are a piece of a large collection."""
+
     def __init__(
         self,
         *,
@@ -3050,11 +3154,12 @@ class ExportResponse(_message.Message):
         next_page_token: _builtins.bytes = ...,
         next_node_id: _builtins.str = ...,
         incomplete: _builtins.bool = ...,
+        piece: Global___Piece | None = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["piece", b"piece"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "incomplete", b"incomplete", "next_node_id", b"next_node_id", "next_page_token", b"next_page_token", "ring_epoch", b"ring_epoch", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "incomplete", b"incomplete", "next_node_id", b"next_node_id", "next_page_token", b"next_page_token", "piece", b"piece", "ring_epoch", b"ring_epoch", "rows", b"rows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

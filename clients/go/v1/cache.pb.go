@@ -2,7 +2,7 @@
 // forwards the call to the node that does.
 //
 // Conventions that hold for every rpc of this file:
-//   - Keys are UTF-8 text of 1 to 3,072 bytes. The namespace of a key is the text before its first
+//   - Keys are UTF-8 text of 1 to 1,024 bytes. The namespace of a key is the text before its first
 //     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
 //   - Values are 0 to 8 MiB (setting max_value_bytes).
 //   - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
@@ -249,23 +249,31 @@ const (
 	NotStoredReason_NOT_STORED_REASON_LEASE_UNKNOWN NotStoredReason = 3
 	// An absent entry without a time to live.
 	NotStoredReason_NOT_STORED_REASON_NO_TTL NotStoredReason = 4
+	// The piece of an upload was accepted. Send the next step.
+	NotStoredReason_NOT_STORED_REASON_STAGED NotStoredReason = 40
+	// The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id.
+	NotStoredReason_NOT_STORED_REASON_UPLOAD_UNKNOWN NotStoredReason = 41
 )
 
 // Enum value maps for NotStoredReason.
 var (
 	NotStoredReason_name = map[int32]string{
-		0: "NOT_STORED_REASON_UNSPECIFIED",
-		1: "NOT_STORED_REASON_CONDITION",
-		2: "NOT_STORED_REASON_LEASE_VOID",
-		3: "NOT_STORED_REASON_LEASE_UNKNOWN",
-		4: "NOT_STORED_REASON_NO_TTL",
+		0:  "NOT_STORED_REASON_UNSPECIFIED",
+		1:  "NOT_STORED_REASON_CONDITION",
+		2:  "NOT_STORED_REASON_LEASE_VOID",
+		3:  "NOT_STORED_REASON_LEASE_UNKNOWN",
+		4:  "NOT_STORED_REASON_NO_TTL",
+		40: "NOT_STORED_REASON_STAGED",
+		41: "NOT_STORED_REASON_UPLOAD_UNKNOWN",
 	}
 	NotStoredReason_value = map[string]int32{
-		"NOT_STORED_REASON_UNSPECIFIED":   0,
-		"NOT_STORED_REASON_CONDITION":     1,
-		"NOT_STORED_REASON_LEASE_VOID":    2,
-		"NOT_STORED_REASON_LEASE_UNKNOWN": 3,
-		"NOT_STORED_REASON_NO_TTL":        4,
+		"NOT_STORED_REASON_UNSPECIFIED":    0,
+		"NOT_STORED_REASON_CONDITION":      1,
+		"NOT_STORED_REASON_LEASE_VOID":     2,
+		"NOT_STORED_REASON_LEASE_UNKNOWN":  3,
+		"NOT_STORED_REASON_NO_TTL":         4,
+		"NOT_STORED_REASON_STAGED":         40,
+		"NOT_STORED_REASON_UPLOAD_UNKNOWN": 41,
 	}
 )
 
@@ -702,7 +710,7 @@ func (x *LoadFailure) GetMayWait() bool {
 // Asks for one entry.
 type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Present: this caller may be given the lease, to load the value, when the entry is missing, stale, or due
 	// to be loaded early. Absent: a plain read.
@@ -960,7 +968,7 @@ func (x *GetResponse) GetRingEpoch() uint64 {
 // One entry to write.
 type SetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The value, 0 bytes to max_value_bytes.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
@@ -1005,6 +1013,8 @@ type SetRequest struct {
 	// True: the entry ends exactly after ttl_seconds, as a lock must: without the namespace's jitter, and without stale
 	// periods. ttl_seconds must then be above 0, and at most the namespace's max_ttl_seconds.
 	ExactTtl bool `protobuf:"varint,20,opt,name=exact_ttl,json=exactTtl,proto3" json:"exact_ttl,omitempty"`
+	// With `collection`: this request is one of several that store a collection of any size.
+	Upload *Upload `protobuf:"bytes,40,opt,name=upload,proto3" json:"upload,omitempty"`
 	// Makes retries safe.
 	Attempt       *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1159,6 +1169,13 @@ func (x *SetRequest) GetExactTtl() bool {
 	return false
 }
 
+func (x *SetRequest) GetUpload() *Upload {
+	if x != nil {
+		return x.Upload
+	}
+	return nil
+}
+
 func (x *SetRequest) GetAttempt() *Attempt {
 	if x != nil {
 		return x.Attempt
@@ -1191,6 +1208,86 @@ func (*SetRequest_IfPresent) isSetRequest_Condition() {}
 
 func (*SetRequest_IfVersion) isSetRequest_Condition() {}
 
+// A step in storing a collection in pieces. Send one Set for each piece, in order, and then one with `commit`, all
+// with the same condition and lease. Readers see nothing before that, and then the whole collection, with the time
+// to live and tags of that last request. Each step may be repeated, the last one for a minute.
+//
+// A piece is a collection of at most 10,000 elements, which only max_message_bytes limits in size. Those of a list
+// are appended; others replace earlier elements of the same name. Pieces count towards the namespace's memory, and
+// are dropped after 30 seconds without a step.
+type Upload struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 16 random bytes, the same in all steps.
+	Id []byte `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The number of pieces before this step.
+	Pieces uint32 `protobuf:"varint,2,opt,name=pieces,proto3" json:"pieces,omitempty"`
+	// True: stores the collection. `value` must be empty.
+	Commit bool `protobuf:"varint,3,opt,name=commit,proto3" json:"commit,omitempty"`
+	// The least memory that the whole collection takes, or 0. If the namespace is smaller, the step fails with
+	// RESOURCE_EXHAUSTED before anything is evicted.
+	ContentsBytes uint64 `protobuf:"varint,4,opt,name=contents_bytes,json=contentsBytes,proto3" json:"contents_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Upload) Reset() {
+	*x = Upload{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Upload) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Upload) ProtoMessage() {}
+
+func (x *Upload) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Upload.ProtoReflect.Descriptor instead.
+func (*Upload) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Upload) GetId() []byte {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *Upload) GetPieces() uint32 {
+	if x != nil {
+		return x.Pieces
+	}
+	return 0
+}
+
+func (x *Upload) GetCommit() bool {
+	if x != nil {
+		return x.Commit
+	}
+	return false
+}
+
+func (x *Upload) GetContentsBytes() uint64 {
+	if x != nil {
+		return x.ContentsBytes
+	}
+	return 0
+}
+
 // The outcome of Set.
 type SetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1210,7 +1307,7 @@ type SetResponse struct {
 
 func (x *SetResponse) Reset() {
 	*x = SetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1222,7 +1319,7 @@ func (x *SetResponse) String() string {
 func (*SetResponse) ProtoMessage() {}
 
 func (x *SetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1235,7 +1332,7 @@ func (x *SetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResponse.ProtoReflect.Descriptor instead.
 func (*SetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SetResponse) GetOutcome() SetOutcome {
@@ -1276,7 +1373,7 @@ func (x *SetResponse) GetRingEpoch() uint64 {
 // The lease to release.
 type ReleaseLeaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The lease's token.
 	LeaseToken []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
@@ -1290,7 +1387,7 @@ type ReleaseLeaseRequest struct {
 
 func (x *ReleaseLeaseRequest) Reset() {
 	*x = ReleaseLeaseRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1302,7 +1399,7 @@ func (x *ReleaseLeaseRequest) String() string {
 func (*ReleaseLeaseRequest) ProtoMessage() {}
 
 func (x *ReleaseLeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1315,7 +1412,7 @@ func (x *ReleaseLeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseLeaseRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReleaseLeaseRequest) GetKey() string {
@@ -1355,7 +1452,7 @@ type ReleaseLeaseResponse struct {
 
 func (x *ReleaseLeaseResponse) Reset() {
 	*x = ReleaseLeaseResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1367,7 +1464,7 @@ func (x *ReleaseLeaseResponse) String() string {
 func (*ReleaseLeaseResponse) ProtoMessage() {}
 
 func (x *ReleaseLeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1380,7 +1477,7 @@ func (x *ReleaseLeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseLeaseResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReleaseLeaseResponse) GetOutcome() ReleaseLeaseOutcome {
@@ -1407,7 +1504,7 @@ func (x *ReleaseLeaseResponse) GetRingEpoch() uint64 {
 // A lease that its holder still needs.
 type HeldLease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The lease's token.
 	LeaseToken    []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
@@ -1417,7 +1514,7 @@ type HeldLease struct {
 
 func (x *HeldLease) Reset() {
 	*x = HeldLease{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1429,7 +1526,7 @@ func (x *HeldLease) String() string {
 func (*HeldLease) ProtoMessage() {}
 
 func (x *HeldLease) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1442,7 +1539,7 @@ func (x *HeldLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldLease.ProtoReflect.Descriptor instead.
 func (*HeldLease) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *HeldLease) GetKey() string {
@@ -1470,7 +1567,7 @@ type RenewLeasesRequest struct {
 
 func (x *RenewLeasesRequest) Reset() {
 	*x = RenewLeasesRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1482,7 +1579,7 @@ func (x *RenewLeasesRequest) String() string {
 func (*RenewLeasesRequest) ProtoMessage() {}
 
 func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1495,7 +1592,7 @@ func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLeasesRequest.ProtoReflect.Descriptor instead.
 func (*RenewLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RenewLeasesRequest) GetLeases() []*HeldLease {
@@ -1518,7 +1615,7 @@ type RenewLeasesResponse struct {
 
 func (x *RenewLeasesResponse) Reset() {
 	*x = RenewLeasesResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1530,7 +1627,7 @@ func (x *RenewLeasesResponse) String() string {
 func (*RenewLeasesResponse) ProtoMessage() {}
 
 func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1543,7 +1640,7 @@ func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLeasesResponse.ProtoReflect.Descriptor instead.
 func (*RenewLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{10}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RenewLeasesResponse) GetRenewed() []bool {
@@ -1563,7 +1660,7 @@ func (x *RenewLeasesResponse) GetRingEpoch() uint64 {
 // One entry to remove.
 type DeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Remove only the entry with this version. Absent: whatever is there. Not 0.
 	IfVersion *uint64 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
@@ -1575,7 +1672,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1587,7 +1684,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1600,7 +1697,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{11}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteRequest) GetKey() string {
@@ -1640,7 +1737,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1652,7 +1749,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1665,7 +1762,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{12}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeleteResponse) GetOutcome() DeleteOutcome {
@@ -1692,7 +1789,7 @@ func (x *DeleteResponse) GetRingEpoch() uint64 {
 // A new time to live for one entry.
 type TouchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Seconds from now; bounds and meaning of 0 as in SetRequest.
 	TtlSeconds float64 `protobuf:"fixed64,2,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
@@ -1704,7 +1801,7 @@ type TouchRequest struct {
 
 func (x *TouchRequest) Reset() {
 	*x = TouchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1716,7 +1813,7 @@ func (x *TouchRequest) String() string {
 func (*TouchRequest) ProtoMessage() {}
 
 func (x *TouchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1729,7 +1826,7 @@ func (x *TouchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TouchRequest.ProtoReflect.Descriptor instead.
 func (*TouchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{13}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TouchRequest) GetKey() string {
@@ -1768,7 +1865,7 @@ type TouchResponse struct {
 
 func (x *TouchResponse) Reset() {
 	*x = TouchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1780,7 +1877,7 @@ func (x *TouchResponse) String() string {
 func (*TouchResponse) ProtoMessage() {}
 
 func (x *TouchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1793,7 +1890,7 @@ func (x *TouchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TouchResponse.ProtoReflect.Descriptor instead.
 func (*TouchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{14}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *TouchResponse) GetOutcome() TouchOutcome {
@@ -1821,7 +1918,7 @@ func (x *TouchResponse) GetRingEpoch() uint64 {
 // Get reads it and Set resets it.
 type IncrementRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The amount to add; may be negative. 0 reads the counter, and creates it when absent.
 	Delta int64 `protobuf:"varint,2,opt,name=delta,proto3" json:"delta,omitempty"`
@@ -1841,7 +1938,7 @@ type IncrementRequest struct {
 
 func (x *IncrementRequest) Reset() {
 	*x = IncrementRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1853,7 +1950,7 @@ func (x *IncrementRequest) String() string {
 func (*IncrementRequest) ProtoMessage() {}
 
 func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1866,7 +1963,7 @@ func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementRequest.ProtoReflect.Descriptor instead.
 func (*IncrementRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{15}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *IncrementRequest) GetKey() string {
@@ -1929,7 +2026,7 @@ type IncrementResponse struct {
 
 func (x *IncrementResponse) Reset() {
 	*x = IncrementResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1941,7 +2038,7 @@ func (x *IncrementResponse) String() string {
 func (*IncrementResponse) ProtoMessage() {}
 
 func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1954,7 +2051,7 @@ func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
 func (*IncrementResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{16}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *IncrementResponse) GetValue() int64 {
@@ -1990,7 +2087,7 @@ func (x *IncrementResponse) GetRingEpoch() uint64 {
 // to the new burst.
 type RateLimitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Tokens per period, at least 1.
 	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -2009,7 +2106,7 @@ type RateLimitRequest struct {
 
 func (x *RateLimitRequest) Reset() {
 	*x = RateLimitRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2118,7 @@ func (x *RateLimitRequest) String() string {
 func (*RateLimitRequest) ProtoMessage() {}
 
 func (x *RateLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2131,7 @@ func (x *RateLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RateLimitRequest.ProtoReflect.Descriptor instead.
 func (*RateLimitRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{17}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RateLimitRequest) GetKey() string {
@@ -2100,7 +2197,7 @@ type RateLimitResponse struct {
 
 func (x *RateLimitResponse) Reset() {
 	*x = RateLimitResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2112,7 +2209,7 @@ func (x *RateLimitResponse) String() string {
 func (*RateLimitResponse) ProtoMessage() {}
 
 func (x *RateLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2125,7 +2222,7 @@ func (x *RateLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RateLimitResponse.ProtoReflect.Descriptor instead.
 func (*RateLimitResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{18}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RateLimitResponse) GetAllowed() bool {
@@ -2185,7 +2282,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2197,7 +2294,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2210,7 +2307,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{19}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BatchGetRequest) GetKeys() []string {
@@ -2250,7 +2347,7 @@ type GetResult struct {
 
 func (x *GetResult) Reset() {
 	*x = GetResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2262,7 +2359,7 @@ func (x *GetResult) String() string {
 func (*GetResult) ProtoMessage() {}
 
 func (x *GetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2275,7 +2372,7 @@ func (x *GetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResult.ProtoReflect.Descriptor instead.
 func (*GetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{20}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetResult) GetResult() isGetResult_Result {
@@ -2334,7 +2431,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2346,7 +2443,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2359,7 +2456,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{21}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BatchGetResponse) GetResults() []*GetResult {
@@ -2387,7 +2484,7 @@ type BatchSetRequest struct {
 
 func (x *BatchSetRequest) Reset() {
 	*x = BatchSetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2399,7 +2496,7 @@ func (x *BatchSetRequest) String() string {
 func (*BatchSetRequest) ProtoMessage() {}
 
 func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2412,7 +2509,7 @@ func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetRequest.ProtoReflect.Descriptor instead.
 func (*BatchSetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{22}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BatchSetRequest) GetRequests() []*SetRequest {
@@ -2438,7 +2535,7 @@ type SetResult struct {
 
 func (x *SetResult) Reset() {
 	*x = SetResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2450,7 +2547,7 @@ func (x *SetResult) String() string {
 func (*SetResult) ProtoMessage() {}
 
 func (x *SetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2463,7 +2560,7 @@ func (x *SetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResult.ProtoReflect.Descriptor instead.
 func (*SetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{23}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SetResult) GetResult() isSetResult_Result {
@@ -2522,7 +2619,7 @@ type BatchSetResponse struct {
 
 func (x *BatchSetResponse) Reset() {
 	*x = BatchSetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2534,7 +2631,7 @@ func (x *BatchSetResponse) String() string {
 func (*BatchSetResponse) ProtoMessage() {}
 
 func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2547,7 +2644,7 @@ func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetResponse.ProtoReflect.Descriptor instead.
 func (*BatchSetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{24}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *BatchSetResponse) GetResults() []*SetResult {
@@ -2575,7 +2672,7 @@ type BatchDeleteRequest struct {
 
 func (x *BatchDeleteRequest) Reset() {
 	*x = BatchDeleteRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2587,7 +2684,7 @@ func (x *BatchDeleteRequest) String() string {
 func (*BatchDeleteRequest) ProtoMessage() {}
 
 func (x *BatchDeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2600,7 +2697,7 @@ func (x *BatchDeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchDeleteRequest.ProtoReflect.Descriptor instead.
 func (*BatchDeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{25}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BatchDeleteRequest) GetKeys() []string {
@@ -2626,7 +2723,7 @@ type DeleteResult struct {
 
 func (x *DeleteResult) Reset() {
 	*x = DeleteResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2638,7 +2735,7 @@ func (x *DeleteResult) String() string {
 func (*DeleteResult) ProtoMessage() {}
 
 func (x *DeleteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2651,7 +2748,7 @@ func (x *DeleteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResult.ProtoReflect.Descriptor instead.
 func (*DeleteResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{26}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DeleteResult) GetResult() isDeleteResult_Result {
@@ -2710,7 +2807,7 @@ type BatchDeleteResponse struct {
 
 func (x *BatchDeleteResponse) Reset() {
 	*x = BatchDeleteResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2722,7 +2819,7 @@ func (x *BatchDeleteResponse) String() string {
 func (*BatchDeleteResponse) ProtoMessage() {}
 
 func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2735,7 +2832,7 @@ func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchDeleteResponse.ProtoReflect.Descriptor instead.
 func (*BatchDeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{27}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BatchDeleteResponse) GetResults() []*DeleteResult {
@@ -2769,7 +2866,7 @@ type GetColumns struct {
 
 func (x *GetColumns) Reset() {
 	*x = GetColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2781,7 +2878,7 @@ func (x *GetColumns) String() string {
 func (*GetColumns) ProtoMessage() {}
 
 func (x *GetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2794,7 +2891,7 @@ func (x *GetColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetColumns.ProtoReflect.Descriptor instead.
 func (*GetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{28}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetColumns) GetKeys() []string {
@@ -2843,7 +2940,7 @@ type SetColumns struct {
 
 func (x *SetColumns) Reset() {
 	*x = SetColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2855,7 +2952,7 @@ func (x *SetColumns) String() string {
 func (*SetColumns) ProtoMessage() {}
 
 func (x *SetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2868,7 +2965,7 @@ func (x *SetColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetColumns.ProtoReflect.Descriptor instead.
 func (*SetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{29}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SetColumns) GetKeys() []string {
@@ -2912,7 +3009,7 @@ type CompressedValues struct {
 
 func (x *CompressedValues) Reset() {
 	*x = CompressedValues{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2924,7 +3021,7 @@ func (x *CompressedValues) String() string {
 func (*CompressedValues) ProtoMessage() {}
 
 func (x *CompressedValues) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2937,7 +3034,7 @@ func (x *CompressedValues) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompressedValues.ProtoReflect.Descriptor instead.
 func (*CompressedValues) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{30}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CompressedValues) GetPositions() []uint32 {
@@ -2965,7 +3062,7 @@ type DeleteColumns struct {
 
 func (x *DeleteColumns) Reset() {
 	*x = DeleteColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2977,7 +3074,7 @@ func (x *DeleteColumns) String() string {
 func (*DeleteColumns) ProtoMessage() {}
 
 func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2990,7 +3087,7 @@ func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteColumns.ProtoReflect.Descriptor instead.
 func (*DeleteColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{31}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DeleteColumns) GetKeys() []string {
@@ -3023,7 +3120,7 @@ type KeyOperation struct {
 
 func (x *KeyOperation) Reset() {
 	*x = KeyOperation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3035,7 +3132,7 @@ func (x *KeyOperation) String() string {
 func (*KeyOperation) ProtoMessage() {}
 
 func (x *KeyOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3048,7 +3145,7 @@ func (x *KeyOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyOperation.ProtoReflect.Descriptor instead.
 func (*KeyOperation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{32}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *KeyOperation) GetOperation() isKeyOperation_Operation {
@@ -3217,7 +3314,7 @@ type KeyOperations struct {
 
 func (x *KeyOperations) Reset() {
 	*x = KeyOperations{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3229,7 +3326,7 @@ func (x *KeyOperations) String() string {
 func (*KeyOperations) ProtoMessage() {}
 
 func (x *KeyOperations) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3242,7 +3339,7 @@ func (x *KeyOperations) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyOperations.ProtoReflect.Descriptor instead.
 func (*KeyOperations) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{33}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *KeyOperations) GetOperations() []*KeyOperation {
@@ -3278,7 +3375,7 @@ type FlatRequest struct {
 	Second *int64 `protobuf:"fixed64,8,opt,name=second,proto3,oneof" json:"second,omitempty"`
 	// See FlatKind.
 	Third *int64 `protobuf:"fixed64,9,opt,name=third,proto3,oneof" json:"third,omitempty"`
-	// The key, 1 to 3,072 bytes.
+	// The key, 1 to 1,024 bytes.
 	Key *string `protobuf:"bytes,10,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// See FlatKind.
 	Value         []byte `protobuf:"bytes,11,opt,name=value,proto3,oneof" json:"value,omitempty"`
@@ -3288,7 +3385,7 @@ type FlatRequest struct {
 
 func (x *FlatRequest) Reset() {
 	*x = FlatRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3300,7 +3397,7 @@ func (x *FlatRequest) String() string {
 func (*FlatRequest) ProtoMessage() {}
 
 func (x *FlatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3313,7 +3410,7 @@ func (x *FlatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlatRequest.ProtoReflect.Descriptor instead.
 func (*FlatRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FlatRequest) GetBatchId() uint64 {
@@ -3420,7 +3517,7 @@ type FlatResponse struct {
 
 func (x *FlatResponse) Reset() {
 	*x = FlatResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3432,7 +3529,7 @@ func (x *FlatResponse) String() string {
 func (*FlatResponse) ProtoMessage() {}
 
 func (x *FlatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3445,7 +3542,7 @@ func (x *FlatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlatResponse.ProtoReflect.Descriptor instead.
 func (*FlatResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FlatResponse) GetBatchId() uint64 {
@@ -3549,7 +3646,7 @@ type ExchangeRequest struct {
 
 func (x *ExchangeRequest) Reset() {
 	*x = ExchangeRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3561,7 +3658,7 @@ func (x *ExchangeRequest) String() string {
 func (*ExchangeRequest) ProtoMessage() {}
 
 func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3574,7 +3671,7 @@ func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ExchangeRequest) GetBatchId() uint64 {
@@ -3746,7 +3843,7 @@ type GetResultColumns struct {
 
 func (x *GetResultColumns) Reset() {
 	*x = GetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3758,7 +3855,7 @@ func (x *GetResultColumns) String() string {
 func (*GetResultColumns) ProtoMessage() {}
 
 func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3771,7 +3868,7 @@ func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResultColumns.ProtoReflect.Descriptor instead.
 func (*GetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetResultColumns) GetOutcomes() []GetOutcome {
@@ -3870,7 +3967,7 @@ type Dictionary struct {
 
 func (x *Dictionary) Reset() {
 	*x = Dictionary{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3882,7 +3979,7 @@ func (x *Dictionary) String() string {
 func (*Dictionary) ProtoMessage() {}
 
 func (x *Dictionary) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3895,7 +3992,7 @@ func (x *Dictionary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dictionary.ProtoReflect.Descriptor instead.
 func (*Dictionary) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Dictionary) GetNumber() uint32 {
@@ -3950,7 +4047,7 @@ type LeaseAt struct {
 
 func (x *LeaseAt) Reset() {
 	*x = LeaseAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3962,7 +4059,7 @@ func (x *LeaseAt) String() string {
 func (*LeaseAt) ProtoMessage() {}
 
 func (x *LeaseAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3975,7 +4072,7 @@ func (x *LeaseAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAt.ProtoReflect.Descriptor instead.
 func (*LeaseAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LeaseAt) GetIndex() uint32 {
@@ -4019,7 +4116,7 @@ type LoadFailureAt struct {
 
 func (x *LoadFailureAt) Reset() {
 	*x = LoadFailureAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4031,7 +4128,7 @@ func (x *LoadFailureAt) String() string {
 func (*LoadFailureAt) ProtoMessage() {}
 
 func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4044,7 +4141,7 @@ func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadFailureAt.ProtoReflect.Descriptor instead.
 func (*LoadFailureAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LoadFailureAt) GetIndex() uint32 {
@@ -4074,7 +4171,7 @@ type SetResultColumns struct {
 
 func (x *SetResultColumns) Reset() {
 	*x = SetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4086,7 +4183,7 @@ func (x *SetResultColumns) String() string {
 func (*SetResultColumns) ProtoMessage() {}
 
 func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4099,7 +4196,7 @@ func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResultColumns.ProtoReflect.Descriptor instead.
 func (*SetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SetResultColumns) GetVersions() []uint64 {
@@ -4129,7 +4226,7 @@ type DeleteResultColumns struct {
 
 func (x *DeleteResultColumns) Reset() {
 	*x = DeleteResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4141,7 +4238,7 @@ func (x *DeleteResultColumns) String() string {
 func (*DeleteResultColumns) ProtoMessage() {}
 
 func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4154,7 +4251,7 @@ func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResultColumns.ProtoReflect.Descriptor instead.
 func (*DeleteResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DeleteResultColumns) GetOutcomes() []DeleteOutcome {
@@ -4194,7 +4291,7 @@ type KeyResult struct {
 
 func (x *KeyResult) Reset() {
 	*x = KeyResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4206,7 +4303,7 @@ func (x *KeyResult) String() string {
 func (*KeyResult) ProtoMessage() {}
 
 func (x *KeyResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4219,7 +4316,7 @@ func (x *KeyResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResult.ProtoReflect.Descriptor instead.
 func (*KeyResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *KeyResult) GetResult() isKeyResult_Result {
@@ -4388,7 +4485,7 @@ type KeyResults struct {
 
 func (x *KeyResults) Reset() {
 	*x = KeyResults{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4400,7 +4497,7 @@ func (x *KeyResults) String() string {
 func (*KeyResults) ProtoMessage() {}
 
 func (x *KeyResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4413,7 +4510,7 @@ func (x *KeyResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResults.ProtoReflect.Descriptor instead.
 func (*KeyResults) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *KeyResults) GetResults() []*KeyResult {
@@ -4436,7 +4533,7 @@ type ExchangeError struct {
 
 func (x *ExchangeError) Reset() {
 	*x = ExchangeError{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4448,7 +4545,7 @@ func (x *ExchangeError) String() string {
 func (*ExchangeError) ProtoMessage() {}
 
 func (x *ExchangeError) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4461,7 +4558,7 @@ func (x *ExchangeError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeError.ProtoReflect.Descriptor instead.
 func (*ExchangeError) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ExchangeError) GetIndex() uint32 {
@@ -4510,7 +4607,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4522,7 +4619,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4535,7 +4632,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ExchangeResponse) GetBatchId() uint64 {
@@ -4674,7 +4771,7 @@ func (*ExchangeResponse_Flat) isExchangeResponse_Batch() {}
 // Selects the keys and nodes to watch.
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Key prefixes of 1 to 3,072 bytes, at most 100; none means every key. Invalidations by tag are sent
+	// Key prefixes of 1 to 1,024 bytes, at most 100; none means every key. Invalidations by tag are sent
 	// whatever the prefixes.
 	Prefixes []string `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
 	// True: only changes on the called node, for callers that watch each node separately. False: changes on all
@@ -4690,7 +4787,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4702,7 +4799,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4715,7 +4812,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -4758,7 +4855,7 @@ type Invalidation struct {
 
 func (x *Invalidation) Reset() {
 	*x = Invalidation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4770,7 +4867,7 @@ func (x *Invalidation) String() string {
 func (*Invalidation) ProtoMessage() {}
 
 func (x *Invalidation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4783,7 +4880,7 @@ func (x *Invalidation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidation.ProtoReflect.Descriptor instead.
 func (*Invalidation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Invalidation) GetTarget() isInvalidation_Target {
@@ -4862,7 +4959,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4874,7 +4971,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4887,7 +4984,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
 }
 
 // Events were lost: drop everything that is cached from this node.
@@ -4901,7 +4998,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4913,7 +5010,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4926,7 +5023,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Gap) GetLost() uint64 {
@@ -4969,7 +5066,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4981,7 +5078,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4994,7 +5091,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *WatchResponse) GetNode() string {
@@ -5119,7 +5216,7 @@ type InvalidateTagRequest struct {
 
 func (x *InvalidateTagRequest) Reset() {
 	*x = InvalidateTagRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5131,7 +5228,7 @@ func (x *InvalidateTagRequest) String() string {
 func (*InvalidateTagRequest) ProtoMessage() {}
 
 func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5144,7 +5241,7 @@ func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagRequest.ProtoReflect.Descriptor instead.
 func (*InvalidateTagRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *InvalidateTagRequest) GetTag() string {
@@ -5183,7 +5280,7 @@ type InvalidateTagResponse struct {
 
 func (x *InvalidateTagResponse) Reset() {
 	*x = InvalidateTagResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5195,7 +5292,7 @@ func (x *InvalidateTagResponse) String() string {
 func (*InvalidateTagResponse) ProtoMessage() {}
 
 func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5208,7 +5305,7 @@ func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagResponse.ProtoReflect.Descriptor instead.
 func (*InvalidateTagResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *InvalidateTagResponse) GetRemoved() uint64 {
@@ -5235,7 +5332,7 @@ func (x *InvalidateTagResponse) GetRingEpoch() uint64 {
 // The prefix to invalidate.
 type InvalidatePrefixRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The prefix, 1 to 3,072 bytes. To remove everything, use AdminService.Flush.
+	// The prefix, 1 to 1,024 bytes. To remove everything, use AdminService.Flush.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// As InvalidateTagRequest.over_seconds.
 	OverSeconds   float64 `protobuf:"fixed64,2,opt,name=over_seconds,json=overSeconds,proto3" json:"over_seconds,omitempty"`
@@ -5245,7 +5342,7 @@ type InvalidatePrefixRequest struct {
 
 func (x *InvalidatePrefixRequest) Reset() {
 	*x = InvalidatePrefixRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5257,7 +5354,7 @@ func (x *InvalidatePrefixRequest) String() string {
 func (*InvalidatePrefixRequest) ProtoMessage() {}
 
 func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5270,7 +5367,7 @@ func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixRequest.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *InvalidatePrefixRequest) GetPrefix() string {
@@ -5302,7 +5399,7 @@ type InvalidatePrefixResponse struct {
 
 func (x *InvalidatePrefixResponse) Reset() {
 	*x = InvalidatePrefixResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5314,7 +5411,7 @@ func (x *InvalidatePrefixResponse) String() string {
 func (*InvalidatePrefixResponse) ProtoMessage() {}
 
 func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5327,7 +5424,7 @@ func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixResponse.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *InvalidatePrefixResponse) GetRemoved() uint64 {
@@ -5368,7 +5465,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5380,7 +5477,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5393,7 +5490,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ScanRequest) GetPrefix() string {
@@ -5429,7 +5526,7 @@ type EntryInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The value's length in bytes. For a collection, the memory of its elements.
+	// The value's length in bytes.
 	ValueBytes uint64 `protobuf:"varint,2,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
 	// The version.
 	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
@@ -5445,8 +5542,14 @@ type EntryInfo struct {
 	LoadSeconds float64 `protobuf:"fixed64,8,opt,name=load_seconds,json=loadSeconds,proto3" json:"load_seconds,omitempty"`
 	// Its tags.
 	Tags []string `protobuf:"bytes,9,rep,name=tags,proto3" json:"tags,omitempty"`
-	// Its value, when asked for.
+	// Its value, when asked for, unless there is a pieces_token.
 	Value []byte `protobuf:"bytes,10,opt,name=value,proto3,oneof" json:"value,omitempty"`
+	// In place of the value of a large collection: the page_token of a scan, with the same prefix, of only this key.
+	// Each of its pages has the entry with one `piece` as its value. If the key has since got a value that needs no
+	// pieces, or none, the scan ends with that.
+	PiecesToken string `protobuf:"bytes,40,opt,name=pieces_token,json=piecesToken,proto3" json:"pieces_token,omitempty"`
+	// Set if `value` has only some elements of the collection.
+	Piece *Piece `protobuf:"bytes,41,opt,name=piece,proto3" json:"piece,omitempty"`
 	// Seconds past the time to live during which it is kept for the case that its value cannot be loaded.
 	StaleIfErrorSeconds float64 `protobuf:"fixed64,11,opt,name=stale_if_error_seconds,json=staleIfErrorSeconds,proto3" json:"stale_if_error_seconds,omitempty"`
 	// Whether it is a negative entry.
@@ -5458,16 +5561,14 @@ type EntryInfo struct {
 	Collection string `protobuf:"bytes,14,opt,name=collection,proto3" json:"collection,omitempty"`
 	// The value's size in the node's memory, in bytes: less than value_bytes if it is compressed. Always value_bytes
 	// for a caller that may not read all keys.
-	HeldBytes uint64 `protobuf:"varint,15,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
-	// The number of a collection's members, fields or elements, with expired fields that no write has removed yet.
-	ElementCount  uint32 `protobuf:"varint,19,opt,name=element_count,json=elementCount,proto3" json:"element_count,omitempty"`
+	HeldBytes     uint64 `protobuf:"varint,15,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EntryInfo) Reset() {
 	*x = EntryInfo{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5479,7 +5580,7 @@ func (x *EntryInfo) String() string {
 func (*EntryInfo) ProtoMessage() {}
 
 func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5492,7 +5593,7 @@ func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
 func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *EntryInfo) GetKey() string {
@@ -5565,6 +5666,20 @@ func (x *EntryInfo) GetValue() []byte {
 	return nil
 }
 
+func (x *EntryInfo) GetPiecesToken() string {
+	if x != nil {
+		return x.PiecesToken
+	}
+	return ""
+}
+
+func (x *EntryInfo) GetPiece() *Piece {
+	if x != nil {
+		return x.Piece
+	}
+	return nil
+}
+
 func (x *EntryInfo) GetStaleIfErrorSeconds() float64 {
 	if x != nil {
 		return x.StaleIfErrorSeconds
@@ -5600,13 +5715,6 @@ func (x *EntryInfo) GetHeldBytes() uint64 {
 	return 0
 }
 
-func (x *EntryInfo) GetElementCount() uint32 {
-	if x != nil {
-		return x.ElementCount
-	}
-	return 0
-}
-
 // A page of entries.
 type ScanResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5625,7 +5733,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5637,7 +5745,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5650,7 +5758,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ScanResponse) GetEntries() []*EntryInfo {
@@ -5681,6 +5789,72 @@ func (x *ScanResponse) GetRingEpoch() uint64 {
 	return 0
 }
 
+// Some elements of a large collection. Consecutive pages have its pieces, all of one version. If that version is lost,
+// as by a failover, the key begins again or is left out: discard its earlier pieces at any page that has no piece,
+// or one whose first_element is 0. The entry's times count only in the first piece.
+type Piece struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of elements in earlier pieces, including hash fields that have expired.
+	FirstElement uint64 `protobuf:"varint,1,opt,name=first_element,json=firstElement,proto3" json:"first_element,omitempty"`
+	// Whether the collection is complete with this piece.
+	Last bool `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
+	// The least memory that the whole collection takes on a node.
+	ContentsBytes uint64 `protobuf:"varint,3,opt,name=contents_bytes,json=contentsBytes,proto3" json:"contents_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Piece) Reset() {
+	*x = Piece{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Piece) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Piece) ProtoMessage() {}
+
+func (x *Piece) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Piece.ProtoReflect.Descriptor instead.
+func (*Piece) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *Piece) GetFirstElement() uint64 {
+	if x != nil {
+		return x.FirstElement
+	}
+	return 0
+}
+
+func (x *Piece) GetLast() bool {
+	if x != nil {
+		return x.Last
+	}
+	return false
+}
+
+func (x *Piece) GetContentsBytes() uint64 {
+	if x != nil {
+		return x.ContentsBytes
+	}
+	return 0
+}
+
 // A page to export. All fields but page_token must be the same for all pages.
 type ExportRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5704,7 +5878,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5716,7 +5890,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5729,7 +5903,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ExportRequest) GetPrefix() string {
@@ -5800,7 +5974,7 @@ type ExportColumn struct {
 
 func (x *ExportColumn) Reset() {
 	*x = ExportColumn{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5812,7 +5986,7 @@ func (x *ExportColumn) String() string {
 func (*ExportColumn) ProtoMessage() {}
 
 func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5825,7 +5999,7 @@ func (x *ExportColumn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
 func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ExportColumn) GetName() string {
@@ -5869,6 +6043,8 @@ type ExportResponse struct {
 	NextNodeId string `protobuf:"bytes,4,opt,name=next_node_id,json=nextNodeId,proto3" json:"next_node_id,omitempty"`
 	// Whether entries may have been left out so far; only with allow_partial.
 	Incomplete bool `protobuf:"varint,5,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	// Set if the page has one row, whose members, elements and scores are a piece of a large collection.
+	Piece *Piece `protobuf:"bytes,40,opt,name=piece,proto3" json:"piece,omitempty"`
 	// The called node's ring epoch.
 	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -5877,7 +6053,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5889,7 +6065,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5902,7 +6078,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ExportResponse) GetRows() uint32 {
@@ -5938,6 +6114,13 @@ func (x *ExportResponse) GetIncomplete() bool {
 		return x.Incomplete
 	}
 	return false
+}
+
+func (x *ExportResponse) GetPiece() *Piece {
+	if x != nil {
+		return x.Piece
+	}
+	return nil
 }
 
 func (x *ExportResponse) GetRingEpoch() uint64 {
@@ -5990,7 +6173,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"held_bytes\x18\r \x01(\rR\theldBytes\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa1\x04\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xd2\x04\n" +
 	"\n" +
 	"SetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -6014,9 +6197,15 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"collection\x18\x0e \x01(\bR\n" +
 	"collection\x12\x1b\n" +
-	"\texact_ttl\x18\x14 \x01(\bR\bexactTtl\x122\n" +
+	"\texact_ttl\x18\x14 \x01(\bR\bexactTtl\x12/\n" +
+	"\x06upload\x18( \x01(\v2\x17.cacheservice.v1.UploadR\x06upload\x122\n" +
 	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattemptB\v\n" +
-	"\tcondition\"\xd3\x01\n" +
+	"\tcondition\"o\n" +
+	"\x06Upload\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\fR\x02id\x12\x16\n" +
+	"\x06pieces\x18\x02 \x01(\rR\x06pieces\x12\x16\n" +
+	"\x06commit\x18\x03 \x01(\bR\x06commit\x12%\n" +
+	"\x0econtents_bytes\x18\x04 \x01(\x04R\rcontentsBytes\"\xd3\x01\n" +
 	"\vSetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.SetOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1a\n" +
@@ -6363,7 +6552,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12%\n" +
-	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\"\x98\x04\n" +
+	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\"\xc4\x04\n" +
 	"\tEntryInfo\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vvalue_bytes\x18\x02 \x01(\x04R\n" +
@@ -6378,7 +6567,9 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fload_seconds\x18\b \x01(\x01R\vloadSeconds\x12\x12\n" +
 	"\x04tags\x18\t \x03(\tR\x04tags\x12\x19\n" +
 	"\x05value\x18\n" +
-	" \x01(\fH\x00R\x05value\x88\x01\x01\x123\n" +
+	" \x01(\fH\x00R\x05value\x88\x01\x01\x12!\n" +
+	"\fpieces_token\x18( \x01(\tR\vpiecesToken\x12,\n" +
+	"\x05piece\x18) \x01(\v2\x16.cacheservice.v1.PieceR\x05piece\x123\n" +
 	"\x16stale_if_error_seconds\x18\v \x01(\x01R\x13staleIfErrorSeconds\x12\x16\n" +
 	"\x06absent\x18\f \x01(\bR\x06absent\x12'\n" +
 	"\x0fexpired_seconds\x18\r \x01(\x01R\x0eexpiredSeconds\x12\x1e\n" +
@@ -6386,15 +6577,18 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"collection\x18\x0e \x01(\tR\n" +
 	"collection\x12\x1d\n" +
 	"\n" +
-	"held_bytes\x18\x0f \x01(\x04R\theldBytes\x12#\n" +
-	"\relement_count\x18\x13 \x01(\rR\felementCountB\b\n" +
+	"held_bytes\x18\x0f \x01(\x04R\theldBytesB\b\n" +
 	"\x06_value\"\xad\x01\n" +
 	"\fScanResponse\x124\n" +
 	"\aentries\x18\x01 \x03(\v2\x1a.cacheservice.v1.EntryInfoR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12 \n" +
 	"\vunreachable\x18\x03 \x03(\tR\vunreachable\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xe2\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"g\n" +
+	"\x05Piece\x12#\n" +
+	"\rfirst_element\x18\x01 \x01(\x04R\ffirstElement\x12\x12\n" +
+	"\x04last\x18\x02 \x01(\bR\x04last\x12%\n" +
+	"\x0econtents_bytes\x18\x03 \x01(\x04R\rcontentsBytes\"\xe2\x01\n" +
 	"\rExportRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x18\n" +
 	"\acolumns\x18\x02 \x03(\tR\acolumns\x12\x14\n" +
@@ -6408,7 +6602,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12\x18\n" +
 	"\aoffsets\x18\x03 \x01(\fR\aoffsets\x12!\n" +
-	"\flist_offsets\x18\x04 \x01(\fR\vlistOffsets\"\xe6\x01\n" +
+	"\flist_offsets\x18\x04 \x01(\fR\vlistOffsets\"\x94\x02\n" +
 	"\x0eExportResponse\x12\x12\n" +
 	"\x04rows\x18\x01 \x01(\rR\x04rows\x127\n" +
 	"\acolumns\x18\x02 \x03(\v2\x1d.cacheservice.v1.ExportColumnR\acolumns\x12&\n" +
@@ -6417,7 +6611,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"nextNodeId\x12\x1e\n" +
 	"\n" +
 	"incomplete\x18\x05 \x01(\bR\n" +
-	"incomplete\x12\x1d\n" +
+	"incomplete\x12,\n" +
+	"\x05piece\x18( \x01(\v2\x16.cacheservice.v1.PieceR\x05piece\x12\x1d\n" +
 	"\n" +
 	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch*i\n" +
 	"\x0eReadPreference\x12\x1f\n" +
@@ -6435,13 +6630,15 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"SetOutcome\x12\x1b\n" +
 	"\x17SET_OUTCOME_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12SET_OUTCOME_STORED\x10\x01\x12\x1a\n" +
-	"\x16SET_OUTCOME_NOT_STORED\x10\x02*\xba\x01\n" +
+	"\x16SET_OUTCOME_NOT_STORED\x10\x02*\xfe\x01\n" +
 	"\x0fNotStoredReason\x12!\n" +
 	"\x1dNOT_STORED_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bNOT_STORED_REASON_CONDITION\x10\x01\x12 \n" +
 	"\x1cNOT_STORED_REASON_LEASE_VOID\x10\x02\x12#\n" +
 	"\x1fNOT_STORED_REASON_LEASE_UNKNOWN\x10\x03\x12\x1c\n" +
-	"\x18NOT_STORED_REASON_NO_TTL\x10\x04*\x83\x01\n" +
+	"\x18NOT_STORED_REASON_NO_TTL\x10\x04\x12\x1c\n" +
+	"\x18NOT_STORED_REASON_STAGED\x10(\x12$\n" +
+	" NOT_STORED_REASON_UPLOAD_UNKNOWN\x10)*\x83\x01\n" +
 	"\x13ReleaseLeaseOutcome\x12%\n" +
 	"!RELEASE_LEASE_OUTCOME_UNSPECIFIED\x10\x00\x12\"\n" +
 	"\x1eRELEASE_LEASE_OUTCOME_RELEASED\x10\x01\x12!\n" +
@@ -6505,7 +6702,7 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
+var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(ReadPreference)(0),              // 0: cacheservice.v1.ReadPreference
 	(GetOutcome)(0),                  // 1: cacheservice.v1.GetOutcome
@@ -6520,187 +6717,192 @@ var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(*GetRequest)(nil),               // 10: cacheservice.v1.GetRequest
 	(*GetResponse)(nil),              // 11: cacheservice.v1.GetResponse
 	(*SetRequest)(nil),               // 12: cacheservice.v1.SetRequest
-	(*SetResponse)(nil),              // 13: cacheservice.v1.SetResponse
-	(*ReleaseLeaseRequest)(nil),      // 14: cacheservice.v1.ReleaseLeaseRequest
-	(*ReleaseLeaseResponse)(nil),     // 15: cacheservice.v1.ReleaseLeaseResponse
-	(*HeldLease)(nil),                // 16: cacheservice.v1.HeldLease
-	(*RenewLeasesRequest)(nil),       // 17: cacheservice.v1.RenewLeasesRequest
-	(*RenewLeasesResponse)(nil),      // 18: cacheservice.v1.RenewLeasesResponse
-	(*DeleteRequest)(nil),            // 19: cacheservice.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 20: cacheservice.v1.DeleteResponse
-	(*TouchRequest)(nil),             // 21: cacheservice.v1.TouchRequest
-	(*TouchResponse)(nil),            // 22: cacheservice.v1.TouchResponse
-	(*IncrementRequest)(nil),         // 23: cacheservice.v1.IncrementRequest
-	(*IncrementResponse)(nil),        // 24: cacheservice.v1.IncrementResponse
-	(*RateLimitRequest)(nil),         // 25: cacheservice.v1.RateLimitRequest
-	(*RateLimitResponse)(nil),        // 26: cacheservice.v1.RateLimitResponse
-	(*BatchGetRequest)(nil),          // 27: cacheservice.v1.BatchGetRequest
-	(*GetResult)(nil),                // 28: cacheservice.v1.GetResult
-	(*BatchGetResponse)(nil),         // 29: cacheservice.v1.BatchGetResponse
-	(*BatchSetRequest)(nil),          // 30: cacheservice.v1.BatchSetRequest
-	(*SetResult)(nil),                // 31: cacheservice.v1.SetResult
-	(*BatchSetResponse)(nil),         // 32: cacheservice.v1.BatchSetResponse
-	(*BatchDeleteRequest)(nil),       // 33: cacheservice.v1.BatchDeleteRequest
-	(*DeleteResult)(nil),             // 34: cacheservice.v1.DeleteResult
-	(*BatchDeleteResponse)(nil),      // 35: cacheservice.v1.BatchDeleteResponse
-	(*GetColumns)(nil),               // 36: cacheservice.v1.GetColumns
-	(*SetColumns)(nil),               // 37: cacheservice.v1.SetColumns
-	(*CompressedValues)(nil),         // 38: cacheservice.v1.CompressedValues
-	(*DeleteColumns)(nil),            // 39: cacheservice.v1.DeleteColumns
-	(*KeyOperation)(nil),             // 40: cacheservice.v1.KeyOperation
-	(*KeyOperations)(nil),            // 41: cacheservice.v1.KeyOperations
-	(*FlatRequest)(nil),              // 42: cacheservice.v1.FlatRequest
-	(*FlatResponse)(nil),             // 43: cacheservice.v1.FlatResponse
-	(*ExchangeRequest)(nil),          // 44: cacheservice.v1.ExchangeRequest
-	(*GetResultColumns)(nil),         // 45: cacheservice.v1.GetResultColumns
-	(*Dictionary)(nil),               // 46: cacheservice.v1.Dictionary
-	(*LeaseAt)(nil),                  // 47: cacheservice.v1.LeaseAt
-	(*LoadFailureAt)(nil),            // 48: cacheservice.v1.LoadFailureAt
-	(*SetResultColumns)(nil),         // 49: cacheservice.v1.SetResultColumns
-	(*DeleteResultColumns)(nil),      // 50: cacheservice.v1.DeleteResultColumns
-	(*KeyResult)(nil),                // 51: cacheservice.v1.KeyResult
-	(*KeyResults)(nil),               // 52: cacheservice.v1.KeyResults
-	(*ExchangeError)(nil),            // 53: cacheservice.v1.ExchangeError
-	(*ExchangeResponse)(nil),         // 54: cacheservice.v1.ExchangeResponse
-	(*WatchRequest)(nil),             // 55: cacheservice.v1.WatchRequest
-	(*Invalidation)(nil),             // 56: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 57: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 58: cacheservice.v1.Gap
-	(*WatchResponse)(nil),            // 59: cacheservice.v1.WatchResponse
-	(*InvalidateTagRequest)(nil),     // 60: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 61: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 62: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 63: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 64: cacheservice.v1.ScanRequest
-	(*EntryInfo)(nil),                // 65: cacheservice.v1.EntryInfo
-	(*ScanResponse)(nil),             // 66: cacheservice.v1.ScanResponse
-	(*ExportRequest)(nil),            // 67: cacheservice.v1.ExportRequest
-	(*ExportColumn)(nil),             // 68: cacheservice.v1.ExportColumn
-	(*ExportResponse)(nil),           // 69: cacheservice.v1.ExportResponse
-	nil,                              // 70: cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	(*Attempt)(nil),                  // 71: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 72: google.rpc.Status
-	(*CollectionOperation)(nil),      // 73: cacheservice.v1.CollectionOperation
-	(*CollectionResult)(nil),         // 74: cacheservice.v1.CollectionResult
+	(*Upload)(nil),                   // 13: cacheservice.v1.Upload
+	(*SetResponse)(nil),              // 14: cacheservice.v1.SetResponse
+	(*ReleaseLeaseRequest)(nil),      // 15: cacheservice.v1.ReleaseLeaseRequest
+	(*ReleaseLeaseResponse)(nil),     // 16: cacheservice.v1.ReleaseLeaseResponse
+	(*HeldLease)(nil),                // 17: cacheservice.v1.HeldLease
+	(*RenewLeasesRequest)(nil),       // 18: cacheservice.v1.RenewLeasesRequest
+	(*RenewLeasesResponse)(nil),      // 19: cacheservice.v1.RenewLeasesResponse
+	(*DeleteRequest)(nil),            // 20: cacheservice.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 21: cacheservice.v1.DeleteResponse
+	(*TouchRequest)(nil),             // 22: cacheservice.v1.TouchRequest
+	(*TouchResponse)(nil),            // 23: cacheservice.v1.TouchResponse
+	(*IncrementRequest)(nil),         // 24: cacheservice.v1.IncrementRequest
+	(*IncrementResponse)(nil),        // 25: cacheservice.v1.IncrementResponse
+	(*RateLimitRequest)(nil),         // 26: cacheservice.v1.RateLimitRequest
+	(*RateLimitResponse)(nil),        // 27: cacheservice.v1.RateLimitResponse
+	(*BatchGetRequest)(nil),          // 28: cacheservice.v1.BatchGetRequest
+	(*GetResult)(nil),                // 29: cacheservice.v1.GetResult
+	(*BatchGetResponse)(nil),         // 30: cacheservice.v1.BatchGetResponse
+	(*BatchSetRequest)(nil),          // 31: cacheservice.v1.BatchSetRequest
+	(*SetResult)(nil),                // 32: cacheservice.v1.SetResult
+	(*BatchSetResponse)(nil),         // 33: cacheservice.v1.BatchSetResponse
+	(*BatchDeleteRequest)(nil),       // 34: cacheservice.v1.BatchDeleteRequest
+	(*DeleteResult)(nil),             // 35: cacheservice.v1.DeleteResult
+	(*BatchDeleteResponse)(nil),      // 36: cacheservice.v1.BatchDeleteResponse
+	(*GetColumns)(nil),               // 37: cacheservice.v1.GetColumns
+	(*SetColumns)(nil),               // 38: cacheservice.v1.SetColumns
+	(*CompressedValues)(nil),         // 39: cacheservice.v1.CompressedValues
+	(*DeleteColumns)(nil),            // 40: cacheservice.v1.DeleteColumns
+	(*KeyOperation)(nil),             // 41: cacheservice.v1.KeyOperation
+	(*KeyOperations)(nil),            // 42: cacheservice.v1.KeyOperations
+	(*FlatRequest)(nil),              // 43: cacheservice.v1.FlatRequest
+	(*FlatResponse)(nil),             // 44: cacheservice.v1.FlatResponse
+	(*ExchangeRequest)(nil),          // 45: cacheservice.v1.ExchangeRequest
+	(*GetResultColumns)(nil),         // 46: cacheservice.v1.GetResultColumns
+	(*Dictionary)(nil),               // 47: cacheservice.v1.Dictionary
+	(*LeaseAt)(nil),                  // 48: cacheservice.v1.LeaseAt
+	(*LoadFailureAt)(nil),            // 49: cacheservice.v1.LoadFailureAt
+	(*SetResultColumns)(nil),         // 50: cacheservice.v1.SetResultColumns
+	(*DeleteResultColumns)(nil),      // 51: cacheservice.v1.DeleteResultColumns
+	(*KeyResult)(nil),                // 52: cacheservice.v1.KeyResult
+	(*KeyResults)(nil),               // 53: cacheservice.v1.KeyResults
+	(*ExchangeError)(nil),            // 54: cacheservice.v1.ExchangeError
+	(*ExchangeResponse)(nil),         // 55: cacheservice.v1.ExchangeResponse
+	(*WatchRequest)(nil),             // 56: cacheservice.v1.WatchRequest
+	(*Invalidation)(nil),             // 57: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 58: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 59: cacheservice.v1.Gap
+	(*WatchResponse)(nil),            // 60: cacheservice.v1.WatchResponse
+	(*InvalidateTagRequest)(nil),     // 61: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 62: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 63: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 64: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 65: cacheservice.v1.ScanRequest
+	(*EntryInfo)(nil),                // 66: cacheservice.v1.EntryInfo
+	(*ScanResponse)(nil),             // 67: cacheservice.v1.ScanResponse
+	(*Piece)(nil),                    // 68: cacheservice.v1.Piece
+	(*ExportRequest)(nil),            // 69: cacheservice.v1.ExportRequest
+	(*ExportColumn)(nil),             // 70: cacheservice.v1.ExportColumn
+	(*ExportResponse)(nil),           // 71: cacheservice.v1.ExportResponse
+	nil,                              // 72: cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	(*Attempt)(nil),                  // 73: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 74: google.rpc.Status
+	(*CollectionOperation)(nil),      // 75: cacheservice.v1.CollectionOperation
+	(*CollectionResult)(nil),         // 76: cacheservice.v1.CollectionResult
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	8,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
 	0,  // 1: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	1,  // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
 	9,  // 3: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
-	71, // 4: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,  // 5: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
-	3,  // 6: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
-	4,  // 7: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	11, // 8: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
-	16, // 9: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
-	71, // 10: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	5,  // 11: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	71, // 12: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
-	6,  // 13: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	71, // 14: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	71, // 15: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
-	0,  // 16: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	8,  // 17: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	11, // 18: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	72, // 19: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
-	28, // 20: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
-	12, // 21: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
-	13, // 22: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	72, // 23: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
-	31, // 24: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
-	20, // 25: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	72, // 26: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
-	34, // 27: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
-	0,  // 28: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	8,  // 29: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
-	46, // 30: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
-	10, // 31: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
-	12, // 32: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
-	19, // 33: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
-	21, // 34: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	23, // 35: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	14, // 36: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
-	16, // 37: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
-	73, // 38: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
-	25, // 39: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	40, // 40: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
-	7,  // 41: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
-	36, // 42: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
-	37, // 43: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
-	39, // 44: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
-	41, // 45: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
-	42, // 46: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
-	44, // 47: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
-	71, // 48: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	1,  // 49: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	47, // 50: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
-	48, // 51: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
-	9,  // 52: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
-	5,  // 53: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	11, // 54: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
-	13, // 55: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
-	20, // 56: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	22, // 57: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	24, // 58: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	15, // 59: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
-	74, // 60: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
-	26, // 61: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	51, // 62: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
-	72, // 63: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
-	45, // 64: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
-	49, // 65: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
-	50, // 66: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
-	52, // 67: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
-	43, // 68: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
-	53, // 69: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
-	72, // 70: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	46, // 71: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
-	56, // 72: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	57, // 73: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	58, // 74: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	70, // 75: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	65, // 76: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	68, // 77: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
-	10, // 78: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	12, // 79: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	19, // 80: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	21, // 81: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	23, // 82: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	25, // 83: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	27, // 84: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	30, // 85: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	33, // 86: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	44, // 87: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	14, // 88: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	17, // 89: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	55, // 90: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	60, // 91: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	62, // 92: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	64, // 93: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	67, // 94: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
-	11, // 95: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	13, // 96: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	20, // 97: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	22, // 98: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	24, // 99: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	26, // 100: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	29, // 101: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	32, // 102: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	35, // 103: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	54, // 104: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	15, // 105: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	18, // 106: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	59, // 107: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	61, // 108: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	63, // 109: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	66, // 110: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	69, // 111: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
-	95, // [95:112] is the sub-list for method output_type
-	78, // [78:95] is the sub-list for method input_type
-	78, // [78:78] is the sub-list for extension type_name
-	78, // [78:78] is the sub-list for extension extendee
-	0,  // [0:78] is the sub-list for field type_name
+	13, // 4: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
+	73, // 5: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,  // 6: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	3,  // 7: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
+	4,  // 8: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	11, // 9: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
+	17, // 10: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
+	73, // 11: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	5,  // 12: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
+	73, // 13: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	6,  // 14: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
+	73, // 15: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	73, // 16: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	0,  // 17: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	8,  // 18: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
+	11, // 19: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
+	74, // 20: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	29, // 21: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
+	12, // 22: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
+	14, // 23: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
+	74, // 24: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	32, // 25: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
+	21, // 26: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
+	74, // 27: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	35, // 28: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
+	0,  // 29: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	8,  // 30: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
+	47, // 31: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
+	10, // 32: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
+	12, // 33: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
+	20, // 34: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
+	22, // 35: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	24, // 36: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	15, // 37: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
+	17, // 38: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
+	75, // 39: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
+	26, // 40: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	41, // 41: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
+	7,  // 42: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
+	37, // 43: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
+	38, // 44: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
+	40, // 45: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
+	42, // 46: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
+	43, // 47: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
+	45, // 48: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
+	73, // 49: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	1,  // 50: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	48, // 51: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
+	49, // 52: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
+	9,  // 53: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
+	5,  // 54: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	11, // 55: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
+	14, // 56: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
+	21, // 57: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	23, // 58: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	25, // 59: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	16, // 60: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
+	76, // 61: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
+	27, // 62: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	52, // 63: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
+	74, // 64: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
+	46, // 65: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
+	50, // 66: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
+	51, // 67: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
+	53, // 68: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
+	44, // 69: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
+	54, // 70: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
+	74, // 71: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	47, // 72: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
+	57, // 73: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	58, // 74: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	59, // 75: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	72, // 76: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	68, // 77: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
+	66, // 78: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	70, // 79: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
+	68, // 80: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
+	10, // 81: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	12, // 82: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	20, // 83: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	22, // 84: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	24, // 85: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	26, // 86: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	28, // 87: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	31, // 88: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	34, // 89: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	45, // 90: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
+	15, // 91: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	18, // 92: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
+	56, // 93: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	61, // 94: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	63, // 95: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	65, // 96: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	69, // 97: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
+	11, // 98: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	14, // 99: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	21, // 100: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	23, // 101: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	25, // 102: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	27, // 103: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	30, // 104: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	33, // 105: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	36, // 106: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	55, // 107: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
+	16, // 108: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	19, // 109: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
+	60, // 110: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	62, // 111: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	64, // 112: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	67, // 113: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	71, // 114: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
+	98, // [98:115] is the sub-list for method output_type
+	81, // [81:98] is the sub-list for method input_type
+	81, // [81:81] is the sub-list for extension type_name
+	81, // [81:81] is the sub-list for extension extendee
+	0,  // [0:81] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -6715,23 +6917,23 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*SetRequest_IfPresent)(nil),
 		(*SetRequest_IfVersion)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[11].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[17].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[19].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[20].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[12].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[18].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[20].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[21].OneofWrappers = []any{
 		(*GetResult_Response)(nil),
 		(*GetResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[23].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[24].OneofWrappers = []any{
 		(*SetResult_Response)(nil),
 		(*SetResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[26].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[27].OneofWrappers = []any{
 		(*DeleteResult_Response)(nil),
 		(*DeleteResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[28].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[32].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[29].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[33].OneofWrappers = []any{
 		(*KeyOperation_Get)(nil),
 		(*KeyOperation_Set)(nil),
 		(*KeyOperation_Delete)(nil),
@@ -6742,16 +6944,16 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyOperation_Collection)(nil),
 		(*KeyOperation_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[34].OneofWrappers = []any{}
 	file_cacheservice_v1_cache_proto_msgTypes[35].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[36].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[36].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[37].OneofWrappers = []any{
 		(*ExchangeRequest_Get)(nil),
 		(*ExchangeRequest_Set)(nil),
 		(*ExchangeRequest_Delete)(nil),
 		(*ExchangeRequest_Operations)(nil),
 		(*ExchangeRequest_Flat)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[43].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[44].OneofWrappers = []any{
 		(*KeyResult_Get)(nil),
 		(*KeyResult_Set)(nil),
 		(*KeyResult_Delete)(nil),
@@ -6762,31 +6964,31 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyResult_Collection)(nil),
 		(*KeyResult_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[46].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[47].OneofWrappers = []any{
 		(*ExchangeResponse_Get)(nil),
 		(*ExchangeResponse_Set)(nil),
 		(*ExchangeResponse_Delete)(nil),
 		(*ExchangeResponse_Operations)(nil),
 		(*ExchangeResponse_Flat)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[48].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[49].OneofWrappers = []any{
 		(*Invalidation_Key)(nil),
 		(*Invalidation_Prefix)(nil),
 		(*Invalidation_Tag)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[51].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[52].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[57].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[58].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   63,
+			NumMessages:   65,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

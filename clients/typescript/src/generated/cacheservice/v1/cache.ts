@@ -51,6 +51,8 @@ export enum NotStoredReason {
   LEASE_VOID = 2,
   LEASE_UNKNOWN = 3,
   NO_TTL = 4,
+  STAGED = 40,
+  UPLOAD_UNKNOWN = 41,
   UNRECOGNIZED = -1,
 }
 
@@ -147,7 +149,15 @@ export interface SetRequest {
   absent: boolean;
   collection: boolean;
   exactTtl: boolean;
+  upload: Upload | undefined;
   attempt: Attempt | undefined;
+}
+
+export interface Upload {
+  id: Buffer;
+  pieces: number;
+  commit: boolean;
+  contentsBytes: bigint;
 }
 
 export interface SetResponse {
@@ -522,6 +532,8 @@ export interface EntryInfo {
   loadSeconds: number;
   tags: string[];
   value?: Buffer | undefined;
+  piecesToken: string;
+  piece: Piece | undefined;
   staleIfErrorSeconds: number;
   absent: boolean;
   expiredSeconds: number;
@@ -535,6 +547,12 @@ export interface ScanResponse {
   nextPageToken: string;
   unreachable: string[];
   ringEpoch: bigint;
+}
+
+export interface Piece {
+  firstElement: bigint;
+  last: boolean;
+  contentsBytes: bigint;
 }
 
 export interface ExportRequest {
@@ -560,6 +578,7 @@ export interface ExportResponse {
   nextPageToken: Buffer;
   nextNodeId: string;
   incomplete: boolean;
+  piece: Piece | undefined;
   ringEpoch: bigint;
 }
 
@@ -1083,6 +1102,7 @@ function createBaseSetRequest(): SetRequest {
     absent: false,
     collection: false,
     exactTtl: false,
+    upload: undefined,
     attempt: undefined,
   };
 }
@@ -1136,6 +1156,9 @@ export const SetRequest: MessageFns<SetRequest> = {
     }
     if (message.exactTtl !== false) {
       writer.uint32(160).bool(message.exactTtl);
+    }
+    if (message.upload !== undefined) {
+      Upload.encode(message.upload, writer.uint32(322).fork()).join();
     }
     if (message.attempt !== undefined) {
       Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
@@ -1276,6 +1299,14 @@ export const SetRequest: MessageFns<SetRequest> = {
             message.exactTtl = reader.bool();
             continue;
           }
+          case 40: {
+            if (tag !== 322) {
+              break;
+            }
+
+            message.upload = Upload.decode(reader, reader.uint32());
+            continue;
+          }
           case 15: {
             if (tag !== 122) {
               break;
@@ -1318,9 +1349,108 @@ export const SetRequest: MessageFns<SetRequest> = {
     message.absent = object.absent ?? false;
     message.collection = object.collection ?? false;
     message.exactTtl = object.exactTtl ?? false;
+    message.upload = (object.upload !== undefined && object.upload !== null)
+      ? Upload.fromPartial(object.upload)
+      : undefined;
     message.attempt = (object.attempt !== undefined && object.attempt !== null)
       ? Attempt.fromPartial(object.attempt)
       : undefined;
+    return message;
+  },
+};
+
+function createBaseUpload(): Upload {
+  return { id: Buffer.alloc(0), pieces: 0, commit: false, contentsBytes: 0n };
+}
+
+export const Upload: MessageFns<Upload> = {
+  encode(message: Upload, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.id.length !== 0) {
+      writer.uint32(10).bytes(message.id);
+    }
+    if (message.pieces !== 0) {
+      writer.uint32(16).uint32(message.pieces);
+    }
+    if (message.commit !== false) {
+      writer.uint32(24).bool(message.commit);
+    }
+    if (message.contentsBytes !== 0n) {
+      if (BigInt.asUintN(64, message.contentsBytes) !== message.contentsBytes) {
+        throw new globalThis.Error("value provided for field message.contentsBytes of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.contentsBytes);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Upload {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseUpload();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.id = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.pieces = reader.uint32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.commit = reader.bool();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.contentsBytes = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Upload>): Upload {
+    return Upload.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Upload>): Upload {
+    const message = createBaseUpload();
+    message.id = object.id ?? Buffer.alloc(0);
+    message.pieces = object.pieces ?? 0;
+    message.commit = object.commit ?? false;
+    message.contentsBytes = (object.contentsBytes !== undefined && object.contentsBytes !== null)
+      ? BigInt(object.contentsBytes)
+      : 0n;
     return message;
   },
 };
@@ -6608,6 +6738,8 @@ function createBaseEntryInfo(): EntryInfo {
     loadSeconds: 0,
     tags: [],
     value: undefined,
+    piecesToken: "",
+    piece: undefined,
     staleIfErrorSeconds: 0,
     absent: false,
     expiredSeconds: 0,
@@ -6654,6 +6786,12 @@ export const EntryInfo: MessageFns<EntryInfo> = {
     }
     if (message.value !== undefined) {
       writer.uint32(82).bytes(message.value);
+    }
+    if (message.piecesToken !== "") {
+      writer.uint32(322).string(message.piecesToken);
+    }
+    if (message.piece !== undefined) {
+      Piece.encode(message.piece, writer.uint32(330).fork()).join();
     }
     if (message.staleIfErrorSeconds !== 0) {
       writer.uint32(89).double(message.staleIfErrorSeconds);
@@ -6772,6 +6910,22 @@ export const EntryInfo: MessageFns<EntryInfo> = {
             message.value = Buffer.from(reader.bytes());
             continue;
           }
+          case 40: {
+            if (tag !== 322) {
+              break;
+            }
+
+            message.piecesToken = reader.string();
+            continue;
+          }
+          case 41: {
+            if (tag !== 330) {
+              break;
+            }
+
+            message.piece = Piece.decode(reader, reader.uint32());
+            continue;
+          }
           case 11: {
             if (tag !== 89) {
               break;
@@ -6849,6 +7003,8 @@ export const EntryInfo: MessageFns<EntryInfo> = {
     message.loadSeconds = object.loadSeconds ?? 0;
     message.tags = object.tags?.map((e) => e) || [];
     message.value = object.value ?? undefined;
+    message.piecesToken = object.piecesToken ?? "";
+    message.piece = (object.piece !== undefined && object.piece !== null) ? Piece.fromPartial(object.piece) : undefined;
     message.staleIfErrorSeconds = object.staleIfErrorSeconds ?? 0;
     message.absent = object.absent ?? false;
     message.expiredSeconds = object.expiredSeconds ?? 0;
@@ -6949,6 +7105,95 @@ export const ScanResponse: MessageFns<ScanResponse> = {
     message.nextPageToken = object.nextPageToken ?? "";
     message.unreachable = object.unreachable?.map((e) => e) || [];
     message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
+    return message;
+  },
+};
+
+function createBasePiece(): Piece {
+  return { firstElement: 0n, last: false, contentsBytes: 0n };
+}
+
+export const Piece: MessageFns<Piece> = {
+  encode(message: Piece, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.firstElement !== 0n) {
+      if (BigInt.asUintN(64, message.firstElement) !== message.firstElement) {
+        throw new globalThis.Error("value provided for field message.firstElement of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.firstElement);
+    }
+    if (message.last !== false) {
+      writer.uint32(16).bool(message.last);
+    }
+    if (message.contentsBytes !== 0n) {
+      if (BigInt.asUintN(64, message.contentsBytes) !== message.contentsBytes) {
+        throw new globalThis.Error("value provided for field message.contentsBytes of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.contentsBytes);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Piece {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePiece();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.firstElement = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.last = reader.bool();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.contentsBytes = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Piece>): Piece {
+    return Piece.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Piece>): Piece {
+    const message = createBasePiece();
+    message.firstElement = (object.firstElement !== undefined && object.firstElement !== null)
+      ? BigInt(object.firstElement)
+      : 0n;
+    message.last = object.last ?? false;
+    message.contentsBytes = (object.contentsBytes !== undefined && object.contentsBytes !== null)
+      ? BigInt(object.contentsBytes)
+      : 0n;
     return message;
   },
 };
@@ -7180,7 +7425,15 @@ export const ExportColumn: MessageFns<ExportColumn> = {
 };
 
 function createBaseExportResponse(): ExportResponse {
-  return { rows: 0, columns: [], nextPageToken: Buffer.alloc(0), nextNodeId: "", incomplete: false, ringEpoch: 0n };
+  return {
+    rows: 0,
+    columns: [],
+    nextPageToken: Buffer.alloc(0),
+    nextNodeId: "",
+    incomplete: false,
+    piece: undefined,
+    ringEpoch: 0n,
+  };
 }
 
 export const ExportResponse: MessageFns<ExportResponse> = {
@@ -7199,6 +7452,9 @@ export const ExportResponse: MessageFns<ExportResponse> = {
     }
     if (message.incomplete !== false) {
       writer.uint32(40).bool(message.incomplete);
+    }
+    if (message.piece !== undefined) {
+      Piece.encode(message.piece, writer.uint32(322).fork()).join();
     }
     if (message.ringEpoch !== 0n) {
       if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
@@ -7262,6 +7518,14 @@ export const ExportResponse: MessageFns<ExportResponse> = {
             message.incomplete = reader.bool();
             continue;
           }
+          case 40: {
+            if (tag !== 322) {
+              break;
+            }
+
+            message.piece = Piece.decode(reader, reader.uint32());
+            continue;
+          }
           case 15: {
             if (tag !== 121) {
               break;
@@ -7292,6 +7556,7 @@ export const ExportResponse: MessageFns<ExportResponse> = {
     message.nextPageToken = object.nextPageToken ?? Buffer.alloc(0);
     message.nextNodeId = object.nextNodeId ?? "";
     message.incomplete = object.incomplete ?? false;
+    message.piece = (object.piece !== undefined && object.piece !== null) ? Piece.fromPartial(object.piece) : undefined;
     message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
