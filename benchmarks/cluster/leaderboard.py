@@ -2,8 +2,8 @@
 
     python -m benchmarks leaderboard [--players 10000000] [--other OTHER_BUILD]
 
-One redis-py thread calls one node. With the folder build/compiled of another checkout, a last table compares both
-builds at 30,000 members. Ten million players take some minutes to load, and 3 GB of memory.
+One redis-py thread calls one node. With the folder build/compiled of another checkout, a last table compares
+both builds at 30,000 members. Ten million players take some minutes to load, and 3 GB of memory.
 """
 
 from __future__ import annotations
@@ -53,13 +53,18 @@ def pipelined(client: Any, key: str, _: bytes) -> Any:
 
 
 LOADS: dict[str, Callable[[Any, str, list[bytes]], Any]] = {
-    "sorted set": lambda client, key, names: client.zadd(key, {each: RANDOM.randrange(10**6) for each in names}),
+    "sorted set": lambda client, key, names: client.zadd(
+        key, {each: RANDOM.randrange(10**6) for each in names}
+    ),
     "hash": lambda client, key, names: client.hset(key, mapping=dict.fromkeys(names, b"value-0000000")),
     "set": lambda client, key, names: client.sadd(key, *names),
     "list": lambda client, key, names: client.rpush(key, *names),
 }
 CALLS: dict[str, tuple[str, Call]] = {
-    "ZINCRBY": ("sorted set", lambda client, key, member: client.zincrby(key, RANDOM.randrange(10**5), member)),
+    "ZINCRBY": (
+        "sorted set",
+        lambda client, key, member: client.zincrby(key, RANDOM.randrange(10**5), member),
+    ),
     "ZREVRANK": ("sorted set", lambda client, key, member: client.zrevrank(key, member)),
     "ZSCORE": ("sorted set", lambda client, key, member: client.zscore(key, member)),
     "top 100": ("sorted set", lambda client, key, _: client.zrevrange(key, 0, 99, withscores=True)),
@@ -82,7 +87,9 @@ def key_of(kind: str, size: int) -> str:
 
 def load(server: Server, kind: str, size: int) -> None:
     for start in range(0, size, BATCH):
-        LOADS[kind](server.client, key_of(kind, size), [name(n) for n in range(start, min(size, start + BATCH))])
+        LOADS[kind](
+            server.client, key_of(kind, size), [name(n) for n in range(start, min(size, start + BATCH))]
+        )
 
 
 def system(server: Server, kind: str, size: int, call: Call) -> System:
@@ -90,7 +97,9 @@ def system(server: Server, kind: str, size: int, call: Call) -> System:
         pass
 
     key = key_of(kind, size)
-    callers = turns.threads(1, lambda client, _: call(client, key, name(RANDOM.randrange(size))), server.client)
+    callers = turns.threads(
+        1, lambda client, _: call(client, key, name(RANDOM.randrange(size))), server.client
+    )
     return System(callers, prepare, lambda result: result is not None, server.processes)
 
 
@@ -99,18 +108,34 @@ def cpu(seen: Sequence[Turn]) -> float:
 
 
 async def by_size(ours: Server, theirs: Server, sizes: dict[str, int], options: argparse.Namespace) -> None:
-    columns = ("members", f"CPU at {SMALL}, µs", "CPU, µs", "ratio", "Redis's CPU, µs", "calls a second / Redis's")
+    columns = (
+        "members",
+        f"CPU at {SMALL}, µs",
+        "CPU, µs",
+        "ratio",
+        "Redis's CPU, µs",
+        "calls a second / Redis's",
+    )
     turns.print_header("The CPU of all nodes for a call, by the size of the collection", "call", *columns)
     for title, (kind, call) in CALLS.items():
         sides = [(ours, SMALL), (ours, sizes[kind]), (theirs, sizes[kind])]
         systems = [system(server, kind, size, call) for server, size in sides]
-        small, large, peer = await turns.take_turns(systems, options.rounds, options.seconds, is_repeatable=True)
-        figures = (f"{cpu(small):.0f}", f"{cpu(large):.0f}", f"{cpu(large) / cpu(small):.2f}", f"{cpu(peer):.0f}")
+        small, large, peer = await turns.take_turns(
+            systems, options.rounds, options.seconds, is_repeatable=True
+        )
+        figures = (
+            f"{cpu(small):.0f}",
+            f"{cpu(large):.0f}",
+            f"{cpu(large) / cpu(small):.2f}",
+            f"{cpu(peer):.0f}",
+        )
         turns.print_row(title, f"{sizes[kind]:,}", *figures, turns.cells(large, peer)[1])
 
 
 def memory(ours: Server, theirs: Server, sizes: dict[str, int], grown: dict[str, float]) -> None:
-    turns.print_header("Bytes for a member of 13 bytes, in one copy", "kind", "counted", "resident", "Redis", "ratio")
+    turns.print_header(
+        "Bytes for a member of 13 bytes, in one copy", "kind", "counted", "resident", "Redis", "ratio"
+    )
     for kind, size in sizes.items():
         counted, peer = (each.client.memory_usage(key_of(kind, size), 0) / size for each in (ours, theirs))
         resident = grown[kind] / 2 / size
@@ -127,7 +152,9 @@ async def beside_other(ours: Server, other: Server, options: argparse.Namespace)
         for server in (ours, other):
             load(server, "sorted set", size)
         systems = [system(server, "sorted set", size, call) for server in (ours, other)]
-        seen = await turns.take_turns(systems, 3 if call is pipelined else options.rounds, 0.1, is_repeatable=True)
+        seen = await turns.take_turns(
+            systems, 3 if call is pipelined else options.rounds, 0.1, is_repeatable=True
+        )
         turns.print_row(title, f"{size:,}", *turns.cells(*seen))
 
 
@@ -153,7 +180,9 @@ def main() -> None:
     sizes = dict.fromkeys(LOADS, options.members) | {"sorted set": options.players}
     with ExitStack() as stack:
         ours, address = nodes_of(ROOT, stack), stack.enter_context(servers.redis())
-        theirs = Server(stack.enter_context(redis.from_url(f"redis://{address}")), [servers.redis_process(address)])
+        theirs = Server(
+            stack.enter_context(redis.from_url(f"redis://{address}")), [servers.redis_process(address)]
+        )
         grown: dict[str, float] = {}
         for kind, size in sizes.items():
             before = resident_bytes(ours)

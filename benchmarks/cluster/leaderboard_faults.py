@@ -1,4 +1,4 @@
-"""A sorted set of 100 MB under steady increments, while a node joins, its primary dies, and all nodes restart.
+"""A sorted set of 100 MB under steady increments, during a join, a failover and a restart of all nodes.
 
     python -m benchmarks leaderboard_faults [--players 2000000] [--journal write]
 
@@ -59,7 +59,9 @@ class Increments:
     def __init__(self, client: SyncClient[bytes], players: int) -> None:
         self._board = client.sorted_set(KEY)
         self._random = Random(1)
-        self._players = [name(number).decode() for number in self._random.sample(range(players), ACTIVE_PLAYERS)]
+        self._players = [
+            name(number).decode() for number in self._random.sample(range(players), ACTIVE_PLAYERS)
+        ]
         self._before = self._scores()
         self.acknowledged: Counter[str] = Counter()
         self.unknown: Counter[str] = Counter()
@@ -111,7 +113,10 @@ def main() -> None:
 
 
 def run(cluster: ProcessCluster, players: int) -> None:
-    with SyncClient(cluster.addresses, timeout=5) as client, SyncClient(cluster.addresses, timeout=5) as other:
+    with (
+        SyncClient(cluster.addresses, timeout=5) as client,
+        SyncClient(cluster.addresses, timeout=5) as other,
+    ):
         increments, keys = Increments(client, players), Random(2)
 
         def use_other_key() -> None:
@@ -146,10 +151,10 @@ def run(cluster: ProcessCluster, players: int) -> None:
             for node in cluster.nodes:
                 node.wait_ready()
             time.sleep(3)
-        print(f"{increments.acknowledged.total():,} increments acknowledged, {increments.unknown.total():,} failed")
+        print(f"{increments.acknowledged.total():,} acknowledged, {increments.unknown.total():,} failed")
         for is_last in (False, True):
-            holder = primary_of(cluster)
-            print(f"{holder.node_id}: {client.sorted_set(KEY).size():,} players, {increments.wrong()} with a wrong score")
+            holder, size = primary_of(cluster), client.sorted_set(KEY).size()
+            print(f"{holder.node_id}: {size:,} players, {increments.wrong()} with a wrong score")
             if not is_last:
                 holder.kill()
                 time.sleep(3)

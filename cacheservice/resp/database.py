@@ -13,7 +13,6 @@ from typing import Final
 from cacheservice.errors import (
     CacheServiceError,
     CollectionTooLarge,
-    format_key,
     DeadlineExceeded,
     InternalError,
     InvalidArgument,
@@ -21,6 +20,7 @@ from cacheservice.errors import (
     PermissionDenied,
     Unavailable,
     WrongKind,
+    format_key,
 )
 from cacheservice.keys import (
     DATABASE_MARK,

@@ -5,7 +5,7 @@ The cache as applications see it. Any node serves any key: a node that does not 
 forwards the call to the node that does.
 
 Conventions that hold for every rpc of this file:
-  - Keys are UTF-8 text of 1 to 1,024 bytes. The namespace of a key is the text before its first
+  - Keys are UTF-8 text of 1 to 3,072 bytes. The namespace of a key is the text before its first
     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
   - Values are 0 to 8 MiB (setting max_value_bytes).
   - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
@@ -449,7 +449,7 @@ class GetRequest(_message.Message):
     KNOWN_VERSION_FIELD_NUMBER: _builtins.int
     READ_PREFERENCE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     known_version: _builtins.int
     """The version that the caller already holds. When the entry still has it the response is a HIT
     without the value. 0 or absent: always send the value.
@@ -608,7 +608,7 @@ class SetRequest(_message.Message):
     UPLOAD_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     value: _builtins.bytes
     """The value, 0 bytes to max_value_bytes."""
     ttl_seconds: _builtins.float
@@ -791,7 +791,7 @@ class ReleaseLeaseRequest(_message.Message):
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
     """The lease's token."""
     error: _builtins.str
@@ -857,7 +857,7 @@ class HeldLease(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
     """The lease's token."""
     def __init__(
@@ -936,7 +936,7 @@ class DeleteRequest(_message.Message):
     IF_VERSION_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     if_version: _builtins.int
     """Remove only the entry with this version. Absent: whatever is there. Not 0."""
     @_builtins.property
@@ -1002,7 +1002,7 @@ class TouchRequest(_message.Message):
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     ttl_seconds: _builtins.float
     """Seconds from now; bounds and meaning of 0 as in SetRequest."""
     @_builtins.property
@@ -1069,7 +1069,7 @@ class IncrementRequest(_message.Message):
     IF_PRESENT_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     delta: _builtins.int
     """The amount to add; may be negative. 0 reads the counter, and creates it when absent."""
     initial: _builtins.int
@@ -1156,7 +1156,7 @@ class RateLimitRequest(_message.Message):
     COST_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     limit: _builtins.int
     """Tokens per period, at least 1."""
     period_seconds: _builtins.float
@@ -1780,7 +1780,7 @@ class FlatRequest(_message.Message):
     third: _builtins.int
     """See FlatKind."""
     key: _builtins.str
-    """The key, 1 to 1,024 bytes."""
+    """The key, 1 to 3,072 bytes."""
     value: _builtins.bytes
     """See FlatKind."""
     def __init__(
@@ -2504,7 +2504,7 @@ class WatchRequest(_message.Message):
     """
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Key prefixes of 1 to 1,024 bytes, at most 100; none means every key. Invalidations by tag are sent
+        """Key prefixes of 1 to 3,072 bytes, at most 100; none means every key. Invalidations by tag are sent
         whatever the prefixes.
         """
 
@@ -2773,7 +2773,7 @@ class InvalidatePrefixRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     OVER_SECONDS_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
-    """The prefix, 1 to 1,024 bytes. To remove everything, use AdminService.Flush."""
+    """The prefix, 1 to 3,072 bytes. To remove everything, use AdminService.Flush."""
     over_seconds: _builtins.float
     """As InvalidateTagRequest.over_seconds."""
     def __init__(
@@ -2879,10 +2879,11 @@ class EntryInfo(_message.Message):
     EXPIRED_SECONDS_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     HELD_BYTES_FIELD_NUMBER: _builtins.int
+    ELEMENT_COUNT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     value_bytes: _builtins.int
-    """The value's length in bytes."""
+    """The value's length in bytes. For a collection, the memory of its elements."""
     version: _builtins.int
     """The version."""
     ttl_seconds: _builtins.float
@@ -2916,6 +2917,8 @@ class EntryInfo(_message.Message):
     """The value's size in the node's memory, in bytes: less than value_bytes if it is compressed. Always value_bytes
     for a caller that may not read all keys.
     """
+    element_count: _builtins.int
+    """The number of a collection's members, fields or elements, with expired fields that no write has removed yet."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Its tags."""
@@ -2944,10 +2947,11 @@ class EntryInfo(_message.Message):
         expired_seconds: _builtins.float = ...,
         collection: _builtins.str = ...,
         held_bytes: _builtins.int = ...,
+        element_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "piece", b"piece", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "absent", b"absent", "age_seconds", b"age_seconds", "collection", b"collection", "expired_seconds", b"expired_seconds", "held_bytes", b"held_bytes", "idle_seconds", b"idle_seconds", "key", b"key", "load_seconds", b"load_seconds", "piece", b"piece", "pieces_token", b"pieces_token", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "absent", b"absent", "age_seconds", b"age_seconds", "collection", b"collection", "element_count", b"element_count", "expired_seconds", b"expired_seconds", "held_bytes", b"held_bytes", "idle_seconds", b"idle_seconds", "key", b"key", "load_seconds", b"load_seconds", "piece", b"piece", "pieces_token", b"pieces_token", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
     _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015

@@ -1323,6 +1323,9 @@ class ListPopRequest(_message.Message):
     TERMS_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     SHARES_RESPONSE_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    WAIT_ONLY_FIELD_NUMBER: _builtins.int
+    WAITED_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     count: _builtins.int
@@ -1342,6 +1345,17 @@ class ListPopRequest(_message.Message):
     """True: an element above 1 MiB stays in the list, and the error has the reason ANSWER_TOO_LARGE. A node that passes
     a batch on sets this in all pops but the first, so that it knows how much room they need.
     """
+    wait_ms: _builtins.int
+    """Milliseconds to wait for an element; 0 for not at all. The wait also ends shortly before the call's deadline, and
+    with reason NOT_READY when the node stops. Waiters are served in the order of their arrival, and conditions are
+    checked when there is an element. Not allowed in a batch, nor with a request id unless `wait_only` is set.
+    """
+    wait_only: _builtins.bool
+    """With `wait_ms`. True: removes nothing, and sets `is_due` once it is the caller's turn. The next waiter is then held
+    back for up to 250 ms, for a ListPop without `wait_ms`. Unlike one call that waits and pops, both can be retried.
+    """
+    waited_ms: _builtins.int
+    """With `wait_ms`: milliseconds that the caller has waited in earlier calls, so that it keeps its place."""
     @_builtins.property
     def terms(self) -> Global___CollectionTerms:
         """Time to live, conditions and request id."""
@@ -1355,10 +1369,13 @@ class ListPopRequest(_message.Message):
         terms: Global___CollectionTerms | None = ...,
         max_bytes: _builtins.int = ...,
         shares_response: _builtins.bool = ...,
+        wait_ms: _builtins.int = ...,
+        wait_only: _builtins.bool = ...,
+        waited_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "count", b"count", "key", b"key", "max_bytes", b"max_bytes", "shares_response", b"shares_response", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "count", b"count", "key", b"key", "max_bytes", b"max_bytes", "shares_response", b"shares_response", "terms", b"terms", "wait_ms", b"wait_ms", "wait_only", b"wait_only", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1375,11 +1392,14 @@ class ListPopResponse(_message.Message):
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
+    IS_DUE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     ttl_seconds: _builtins.float
     """Seconds that the list had left to live; 0 for no limit. With `tags`, it lets a caller push elements back."""
     has_more: _builtins.bool
     """True if their size kept some of the requested elements in the list."""
+    is_due: _builtins.bool
+    """With `wait_only`: true if the caller should pop now, false if the time has passed."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -1402,11 +1422,12 @@ class ListPopResponse(_message.Message):
         ttl_seconds: _builtins.float = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
         has_more: _builtins.bool = ...,
+        is_due: _builtins.bool = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "has_more", b"has_more", "ring_epoch", b"ring_epoch", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "has_more", b"has_more", "is_due", b"is_due", "ring_epoch", b"ring_epoch", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

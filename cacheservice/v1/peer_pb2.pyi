@@ -141,6 +141,8 @@ class PeerServiceExchangeRequest(_message.Message):
     REGIONS_FIELD_NUMBER: _builtins.int
     EXPORT_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
+    ENQUEUE_FIELD_NUMBER: _builtins.int
+    WAKE_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -227,6 +229,14 @@ class PeerServiceExchangeRequest(_message.Message):
         """A part of a large collection."""
 
     @_builtins.property
+    def enqueue(self) -> Global___EnqueueRequest:
+        """Puts the sender's waiters in line at the primary of their keys."""
+
+    @_builtins.property
+    def wake(self) -> Global___WakeRequest:
+        """Tells the receiver's waiters that their turn has come. Idempotent."""
+
+    @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
@@ -262,21 +272,155 @@ class PeerServiceExchangeRequest(_message.Message):
         regions: Global___MemberRegionRequest | None = ...,
         export: Global___ExportNodeRequest | None = ...,
         stage: Global___StageRequest | None = ...,
+        enqueue: Global___EnqueueRequest | None = ...,
+        wake: Global___WakeRequest | None = ...,
         term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
         flat: Global___FlatPeerRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "stage", b"stage", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "stage", b"stage", "topics", b"topics", "wake", b"wake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents", "wake", b"wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage", "enqueue", "wake"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
 Global___PeerServiceExchangeRequest: _TypeAlias = PeerServiceExchangeRequest  # noqa: Y015
+
+@_typing.final
+class EnqueueRequest(_message.Message):
+    """Opens or renews the sender's session of blocking pops, which ends 3 seconds after its last request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    IS_NEW_FIELD_NUMBER: _builtins.int
+    TICKETS_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """Chosen by the sender."""
+    is_new: _builtins.bool
+    """True: replaces the sender's earlier session."""
+    @_builtins.property
+    def tickets(self) -> _containers.RepeatedCompositeFieldContainer[Global___Ticket]:
+        """Tickets to add. One that is in line already keeps its place."""
+
+    @_builtins.property
+    def left(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the tickets to remove first."""
+
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+        is_new: _builtins.bool = ...,
+        tickets: _abc.Iterable[Global___Ticket] | None = ...,
+        left: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_new", b"is_new", "left", b"left", "session", b"session", "tickets", b"tickets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EnqueueRequest: _TypeAlias = EnqueueRequest  # noqa: Y015
+
+@_typing.final
+class Ticket(_message.Message):
+    """A waiter's request for a place in the line of one key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    WAITED_MS_FIELD_NUMBER: _builtins.int
+    IS_ADVISORY_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Unique in its session."""
+    key: _builtins.str
+    """The key."""
+    kind: _builtins.str
+    """"list" or "sorted_set"."""
+    waited_ms: _builtins.int
+    """For how long it has waited elsewhere, which decides its place."""
+    is_advisory: _builtins.bool
+    """True: its turn ends when the key changes; see ListPopRequest.wait_only."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        key: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        waited_ms: _builtins.int = ...,
+        is_advisory: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_advisory", b"is_advisory", "key", b"key", "kind", b"kind", "number", b"number", "waited_ms", b"waited_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Ticket: _TypeAlias = Ticket  # noqa: Y015
+
+@_typing.final
+class WakeRequest(_message.Message):
+    """Calls waiters."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    CALLED_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """The receiver's session at the sender."""
+    @_builtins.property
+    def called(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of the tickets whose turn it is."""
+
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+        called: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["called", b"called", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WakeRequest: _TypeAlias = WakeRequest  # noqa: Y015
+
+@_typing.final
+class WaitersResponse(_message.Message):
+    """The state of a session of blocking pops."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_REFUSED_FIELD_NUMBER: _builtins.int
+    CALLED_FIELD_NUMBER: _builtins.int
+    is_refused: _builtins.bool
+    """True: the session is unknown, or has ended because the receiver may not serve one of its keys."""
+    @_builtins.property
+    def called(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """After `enqueue`: the numbers of those of its tickets whose turn it is."""
+
+    def __init__(
+        self,
+        *,
+        is_refused: _builtins.bool = ...,
+        called: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["called", b"called", "is_refused", b"is_refused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitersResponse: _TypeAlias = WaitersResponse  # noqa: Y015
 
 @_typing.final
 class FlatPeerRequest(_message.Message):
@@ -413,6 +557,7 @@ class PeerServiceExchangeResponse(_message.Message):
     REGIONS_FIELD_NUMBER: _builtins.int
     EXPORT_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
+    WAITERS_FIELD_NUMBER: _builtins.int
     FLAT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
@@ -479,6 +624,10 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `stage`."""
 
     @_builtins.property
+    def waiters(self) -> Global___WaitersResponse:
+        """The response to `enqueue` and `wake`."""
+
+    @_builtins.property
     def flat(self) -> _cache_pb2.FlatResponse:
         """The response to `flat`; its batch_id is the request_id. No other field is set."""
 
@@ -503,17 +652,18 @@ class PeerServiceExchangeResponse(_message.Message):
         regions: Global___RegionResponse | None = ...,
         export: _cache_pb2.ExportResponse | None = ...,
         stage: Global___StageResponse | None = ...,
+        waiters: Global___WaitersResponse | None = ...,
         flat: _cache_pb2.FlatResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "stage", b"stage", "topics", b"topics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "stage", b"stage", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "flat", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "waiters", "flat", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
@@ -647,7 +797,7 @@ Global___Operation: _TypeAlias = Operation  # noqa: Y015
 
 @_typing.final
 class Transaction(_message.Message):
-    """Redis commands that run atomically on keys with one hash tag."""
+    """Redis commands that run atomically on keys with one hash tag, or of one colocated namespace."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -701,10 +851,17 @@ class Transaction(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     DATABASE_FIELD_NUMBER: _builtins.int
     WATCHED_FIELD_NUMBER: _builtins.int
+    IS_PIPELINE_FIELD_NUMBER: _builtins.int
+    READABLE_FIELD_NUMBER: _builtins.int
+    WRITABLE_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """The version of RESP in which the replies are encoded: 2 or 3."""
     database: _builtins.int
     """The number of the selected database."""
+    is_pipeline: _builtins.bool
+    """Whether the commands are a connection's pipeline on one key, which need not be atomic. The primary executes
+    at least the first, and the response has a reply for each that it has executed.
+    """
     @_builtins.property
     def commands(self) -> _containers.RepeatedCompositeFieldContainer[Global___Transaction.Command]:
         """The commands, in order."""
@@ -713,6 +870,14 @@ class Transaction(_message.Message):
     def watched(self) -> _containers.RepeatedCompositeFieldContainer[Global___Transaction.Watched]:
         """The keys of WATCH."""
 
+    @_builtins.property
+    def readable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With a script: the prefixes of the keys that the caller may read. The empty prefix stands for all keys."""
+
+    @_builtins.property
+    def writable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The same for writing."""
+
     def __init__(
         self,
         *,
@@ -720,10 +885,13 @@ class Transaction(_message.Message):
         protocol_version: _builtins.int = ...,
         database: _builtins.int = ...,
         watched: _abc.Iterable[Global___Transaction.Watched] | None = ...,
+        is_pipeline: _builtins.bool = ...,
+        readable: _abc.Iterable[_builtins.str] | None = ...,
+        writable: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "database", b"database", "protocol_version", b"protocol_version", "watched", b"watched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commands", b"commands", "database", b"database", "is_pipeline", b"is_pipeline", "protocol_version", b"protocol_version", "readable", b"readable", "watched", b"watched", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1777,6 +1945,7 @@ class ExportCursor(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     RANK_FIELD_NUMBER: _builtins.int
+    SECTIONS_FIELD_NUMBER: _builtins.int
     export_id: _builtins.bytes
     """16 random bytes, by which nodes find their index for the export."""
     founded: _builtins.int
@@ -1791,9 +1960,11 @@ class ExportCursor(_message.Message):
     """The version of its pieces so far; 0 before the first."""
     rank: _builtins.int
     """The number of its elements so far."""
+    sections: _builtins.int
+    """A checksum of the colocated namespaces at the export's start, each of which is a section."""
     @_builtins.property
     def bounds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The start and end of up to 1,024 unread ranges, ascending: guarantee (1 byte), ring position (8 bytes), key."""
+        """The start and end of up to 1,024 unread ranges, ascending: section (1 byte), ring position (8 bytes), key."""
 
     @_builtins.property
     def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1811,10 +1982,11 @@ class ExportCursor(_message.Message):
         key: _builtins.str = ...,
         version: _builtins.int = ...,
         rank: _builtins.int = ...,
+        sections: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "key", b"key", "lost_in", b"lost_in", "missing", b"missing", "rank", b"rank", "rows_per_second", b"rows_per_second", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "key", b"key", "lost_in", b"lost_in", "missing", b"missing", "rank", b"rank", "rows_per_second", b"rows_per_second", "sections", b"sections", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2159,8 +2331,13 @@ class TopicsRequest(_message.Message):
     DELIVER_FIELD_NUMBER: _builtins.int
     HAND_BACK_FIELD_NUMBER: _builtins.int
     LIST_PREFIX_FIELD_NUMBER: _builtins.int
+    FLUSH_FIELD_NUMBER: _builtins.int
     list_prefix: _builtins.str
     """Asks for the topics and patterns with this prefix that have subscribers on the receiver. Idempotent."""
+    flush: _builtins.str
+    """Asks for a response once the subscribed nodes have this topic's earlier messages, or after half of the
+    request's timeout. Idempotent.
+    """
     @_builtins.property
     def publish(self) -> Global___ForwardedMessages:
         """Messages for topics that the receiver owns. Not idempotent."""
@@ -2189,12 +2366,13 @@ class TopicsRequest(_message.Message):
         deliver: Global___TopicDeliveries | None = ...,
         hand_back: Global___TopicPositions | None = ...,
         list_prefix: _builtins.str = ...,
+        flush: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "flush", b"flush", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "flush", b"flush", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back", "list_prefix"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back", "list_prefix", "flush"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 

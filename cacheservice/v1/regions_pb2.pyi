@@ -31,7 +31,7 @@ class SynchronizeRequest(_message.Message):
     """The region that the caller expects at this address."""
     payload: _builtins.bytes
     """A RegionRequest of peer.proto, as one Zstandard frame that states its content size. That size is at most the
-    node's max_message_bytes plus 8 MiB.
+    node's max_message_bytes plus 4 MiB.
     """
     def __init__(
         self,

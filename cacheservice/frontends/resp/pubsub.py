@@ -75,6 +75,10 @@ class Subscriptions:
     def __len__(self) -> int:
         return sum(map(len, self._held.values()))
 
+    def sizes(self) -> dict[str, int]:
+        """Returns the number of each kind, as the fields of CLIENT INFO."""
+        return {f"{kind.decode()}sub": len(held) for kind, held in self._held.items()}
+
     def count(self, kind: bytes) -> int:
         """Returns the number in a confirmation, for which Redis counts shard channels separately."""
         shards = len(self._held[_SHARD])

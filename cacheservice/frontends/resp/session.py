@@ -171,7 +171,7 @@ def _describe(connection: Connection) -> str:
     peer, own = (connection.transport.get_extra_info(name) for name in ("peername", "sockname"))
     socket, tracking = connection.transport.get_extra_info("socket"), Tracking.of(connection)
     held = connection.subscriptions if isinstance(connection.subscriptions, Subscriptions) else None
-    flags = {"P": held, "x": is_in_multi(connection), "t": tracking is not None}
+    flags = {"P": held, "x": is_in_multi(connection), "b": connection.unblock, "t": tracking is not None}
     fields = {
         "id": connection.id,
         "addr": join_address(*peer[:2]) if peer else "",
@@ -182,9 +182,7 @@ def _describe(connection: Connection) -> str:
         "idle": connection.idle_seconds,
         "flags": "".join(flag for flag, is_set in flags.items() if is_set) or "N",
         "db": connection.database,
-        "sub": len(held.channels) if held else 0,
-        "psub": len(held.patterns) if held else 0,
-        "ssub": 0,
+        **(held.sizes() if held else dict.fromkeys(("sub", "psub", "ssub"), 0)),
         "multi": len(connection.multi.commands) if is_in_multi(connection) else -1,
         "watch": len(connection.multi.watched),
         **dict.fromkeys(("qbuf", "qbuf-free", "argv-mem", "multi-mem", "rbs", "rbp", "obl", "oll"), 0),

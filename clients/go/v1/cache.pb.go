@@ -2,7 +2,7 @@
 // forwards the call to the node that does.
 //
 // Conventions that hold for every rpc of this file:
-//   - Keys are UTF-8 text of 1 to 1,024 bytes. The namespace of a key is the text before its first
+//   - Keys are UTF-8 text of 1 to 3,072 bytes. The namespace of a key is the text before its first
 //     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
 //   - Values are 0 to 8 MiB (setting max_value_bytes).
 //   - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
@@ -710,7 +710,7 @@ func (x *LoadFailure) GetMayWait() bool {
 // Asks for one entry.
 type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Present: this caller may be given the lease, to load the value, when the entry is missing, stale, or due
 	// to be loaded early. Absent: a plain read.
@@ -968,7 +968,7 @@ func (x *GetResponse) GetRingEpoch() uint64 {
 // One entry to write.
 type SetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The value, 0 bytes to max_value_bytes.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
@@ -1373,7 +1373,7 @@ func (x *SetResponse) GetRingEpoch() uint64 {
 // The lease to release.
 type ReleaseLeaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The lease's token.
 	LeaseToken []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
@@ -1504,7 +1504,7 @@ func (x *ReleaseLeaseResponse) GetRingEpoch() uint64 {
 // A lease that its holder still needs.
 type HeldLease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The lease's token.
 	LeaseToken    []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
@@ -1660,7 +1660,7 @@ func (x *RenewLeasesResponse) GetRingEpoch() uint64 {
 // One entry to remove.
 type DeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Remove only the entry with this version. Absent: whatever is there. Not 0.
 	IfVersion *uint64 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
@@ -1789,7 +1789,7 @@ func (x *DeleteResponse) GetRingEpoch() uint64 {
 // A new time to live for one entry.
 type TouchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Seconds from now; bounds and meaning of 0 as in SetRequest.
 	TtlSeconds float64 `protobuf:"fixed64,2,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
@@ -1918,7 +1918,7 @@ func (x *TouchResponse) GetRingEpoch() uint64 {
 // Get reads it and Set resets it.
 type IncrementRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The amount to add; may be negative. 0 reads the counter, and creates it when absent.
 	Delta int64 `protobuf:"varint,2,opt,name=delta,proto3" json:"delta,omitempty"`
@@ -2087,7 +2087,7 @@ func (x *IncrementResponse) GetRingEpoch() uint64 {
 // to the new burst.
 type RateLimitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Tokens per period, at least 1.
 	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -3375,7 +3375,7 @@ type FlatRequest struct {
 	Second *int64 `protobuf:"fixed64,8,opt,name=second,proto3,oneof" json:"second,omitempty"`
 	// See FlatKind.
 	Third *int64 `protobuf:"fixed64,9,opt,name=third,proto3,oneof" json:"third,omitempty"`
-	// The key, 1 to 1,024 bytes.
+	// The key, 1 to 3,072 bytes.
 	Key *string `protobuf:"bytes,10,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// See FlatKind.
 	Value         []byte `protobuf:"bytes,11,opt,name=value,proto3,oneof" json:"value,omitempty"`
@@ -4771,7 +4771,7 @@ func (*ExchangeResponse_Flat) isExchangeResponse_Batch() {}
 // Selects the keys and nodes to watch.
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Key prefixes of 1 to 1,024 bytes, at most 100; none means every key. Invalidations by tag are sent
+	// Key prefixes of 1 to 3,072 bytes, at most 100; none means every key. Invalidations by tag are sent
 	// whatever the prefixes.
 	Prefixes []string `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
 	// True: only changes on the called node, for callers that watch each node separately. False: changes on all
@@ -5332,7 +5332,7 @@ func (x *InvalidateTagResponse) GetRingEpoch() uint64 {
 // The prefix to invalidate.
 type InvalidatePrefixRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The prefix, 1 to 1,024 bytes. To remove everything, use AdminService.Flush.
+	// The prefix, 1 to 3,072 bytes. To remove everything, use AdminService.Flush.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// As InvalidateTagRequest.over_seconds.
 	OverSeconds   float64 `protobuf:"fixed64,2,opt,name=over_seconds,json=overSeconds,proto3" json:"over_seconds,omitempty"`
@@ -5526,7 +5526,7 @@ type EntryInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The value's length in bytes.
+	// The value's length in bytes. For a collection, the memory of its elements.
 	ValueBytes uint64 `protobuf:"varint,2,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
 	// The version.
 	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
@@ -5561,7 +5561,9 @@ type EntryInfo struct {
 	Collection string `protobuf:"bytes,14,opt,name=collection,proto3" json:"collection,omitempty"`
 	// The value's size in the node's memory, in bytes: less than value_bytes if it is compressed. Always value_bytes
 	// for a caller that may not read all keys.
-	HeldBytes     uint64 `protobuf:"varint,15,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
+	HeldBytes uint64 `protobuf:"varint,15,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
+	// The number of a collection's members, fields or elements, with expired fields that no write has removed yet.
+	ElementCount  uint32 `protobuf:"varint,19,opt,name=element_count,json=elementCount,proto3" json:"element_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5711,6 +5713,13 @@ func (x *EntryInfo) GetCollection() string {
 func (x *EntryInfo) GetHeldBytes() uint64 {
 	if x != nil {
 		return x.HeldBytes
+	}
+	return 0
+}
+
+func (x *EntryInfo) GetElementCount() uint32 {
+	if x != nil {
+		return x.ElementCount
 	}
 	return 0
 }
@@ -6552,7 +6561,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12%\n" +
-	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\"\xc4\x04\n" +
+	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\"\xe9\x04\n" +
 	"\tEntryInfo\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vvalue_bytes\x18\x02 \x01(\x04R\n" +
@@ -6577,7 +6586,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"collection\x18\x0e \x01(\tR\n" +
 	"collection\x12\x1d\n" +
 	"\n" +
-	"held_bytes\x18\x0f \x01(\x04R\theldBytesB\b\n" +
+	"held_bytes\x18\x0f \x01(\x04R\theldBytes\x12#\n" +
+	"\relement_count\x18\x13 \x01(\rR\felementCountB\b\n" +
 	"\x06_value\"\xad\x01\n" +
 	"\fScanResponse\x124\n" +
 	"\aentries\x18\x01 \x03(\v2\x1a.cacheservice.v1.EntryInfoR\aentries\x12&\n" +

@@ -2,11 +2,10 @@
 //
 // The conventions of cache.proto hold here, too. In addition:
 //   - A collection is one entry of the cache. It expires, is evicted, listed by Scan, and removed by Delete, by
-//     its tags and by its prefix as any other. Its size in bytes is at most the setting max_collection_bytes, and
-//     it has at most 100,000 members, fields or elements. A write beyond that ends with RESOURCE_EXHAUSTED,
-//     reason COLLECTION_TOO_LARGE, and changes nothing.
+//     its tags and by its prefix as any other. It may grow to the memory that its namespace has on a node. A write
+//     beyond that ends with RESOURCE_EXHAUSTED, reason NAMESPACE_FULL, and changes nothing.
 //   - Members and the names of fields are UTF-8 text of 1 to 3,072 bytes. Elements of lists and the values of
-//     fields are 0 bytes to max_collection_bytes.
+//     fields are 0 bytes to max_value_bytes.
 //   - An empty collection does not exist: removing the last member removes the entry, and so does the expiry of
 //     the last field of a hash.
 //   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
@@ -18,8 +17,13 @@
 //     it also removes an entry that says that the key is absent.
 //   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
 //     response reveals the members, fields or elements that were there.
-//   - A request lists at most 10,000 members, fields or elements, and so does a response, except for one with all fields
-//     of a hash, or to a request with `unlimited`. A response that its limit has cut says so in `has_more`.
+//   - A request lists at most 10,000 members, fields or elements.
+//   - A page has at most 10,000 of them, and at most 2 MiB unless it has only one. It may therefore be shorter than
+//     its limit: only `has_more` or `next` tells whether more follow.
+//   - A whole read is a request with `unlimited`, or for all or the named fields of a hash. It is never cut. Beyond
+//     100,000 elements or max_message_bytes, it ends with RESOURCE_EXHAUSTED, reason COLLECTION_TOO_LARGE.
+//   - So does a write that would remove more than 10,000 members of a sorted set by rank, score or `keep_` bound,
+//     unless fewer than 10,000 remain. It changes nothing; use the `limit` of SortedSetRemove.
 //   - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
 //     no collection.
 
@@ -1030,7 +1034,10 @@ type SortedSetRemoveRequest struct {
 	// True: ranks count from the highest score.
 	HighestFirst bool `protobuf:"varint,5,opt,name=highest_first,json=highestFirst,proto3" json:"highest_first,omitempty"`
 	// Time to live, conditions and request id.
-	Terms         *CollectionTerms `protobuf:"bytes,6,opt,name=terms,proto3" json:"terms,omitempty"`
+	Terms *CollectionTerms `protobuf:"bytes,6,opt,name=terms,proto3" json:"terms,omitempty"`
+	// Not 0: remove only the first this many members of the range, up to 10,000. To remove a range of any length,
+	// repeat the request until `removed` is less. Must be 0 with `members`.
+	Limit         uint32 `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1118,6 +1125,13 @@ func (x *SortedSetRemoveRequest) GetTerms() *CollectionTerms {
 		return x.Terms
 	}
 	return nil
+}
+
+func (x *SortedSetRemoveRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
 }
 
 type isSortedSetRemoveRequest_Which interface {
@@ -1220,6 +1234,7 @@ type SortedSetRangeRequest struct {
 	//
 	//	*SortedSetRangeRequest_Ranks
 	//	*SortedSetRangeRequest_Scores
+	//	*SortedSetRangeRequest_After
 	Which isSortedSetRangeRequest_Which `protobuf_oneof:"which"`
 	// True: in the order of falling scores.
 	HighestFirst bool `protobuf:"varint,4,opt,name=highest_first,json=highestFirst,proto3" json:"highest_first,omitempty"`
@@ -1231,7 +1246,7 @@ type SortedSetRangeRequest struct {
 	ValuesUnder *string `protobuf:"bytes,7,opt,name=values_under,json=valuesUnder,proto3,oneof" json:"values_under,omitempty"`
 	// True: leave the scores out of the response.
 	WithoutScores bool `protobuf:"varint,8,opt,name=without_scores,json=withoutScores,proto3" json:"without_scores,omitempty"`
-	// True: the whole range, however long. `limit` must be 0, and values_under absent.
+	// True: a whole read instead of a page. A `limit` of 0 then means none, and excludes values_under.
 	Unlimited bool `protobuf:"varint,9,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
 	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
@@ -1301,6 +1316,15 @@ func (x *SortedSetRangeRequest) GetScores() *ScoreRange {
 	return nil
 }
 
+func (x *SortedSetRangeRequest) GetAfter() string {
+	if x != nil {
+		if x, ok := x.Which.(*SortedSetRangeRequest_After); ok {
+			return x.After
+		}
+	}
+	return ""
+}
+
 func (x *SortedSetRangeRequest) GetHighestFirst() bool {
 	if x != nil {
 		return x.HighestFirst
@@ -1364,9 +1388,18 @@ type SortedSetRangeRequest_Scores struct {
 	Scores *ScoreRange `protobuf:"bytes,3,opt,name=scores,proto3,oneof"`
 }
 
+type SortedSetRangeRequest_After struct {
+	// A page of the members that come after this one in the order of their bytes: empty, and then the last one of
+	// the page before. Unlike ranks, this finds each member that stays in the set once, however scores change.
+	// Excludes highest_first, offset and unlimited.
+	After string `protobuf:"bytes,10,opt,name=after,proto3,oneof"`
+}
+
 func (*SortedSetRangeRequest_Ranks) isSortedSetRangeRequest_Which() {}
 
 func (*SortedSetRangeRequest_Scores) isSortedSetRangeRequest_Which() {}
+
+func (*SortedSetRangeRequest_After) isSortedSetRangeRequest_Which() {}
 
 // Why a member's own entry could not be read.
 type MemberError struct {
@@ -1423,7 +1456,7 @@ func (x *MemberError) GetStatus() *status.Status {
 	return nil
 }
 
-// Members in the order of their scores.
+// Members in the order of their scores or, with `after`, of their bytes.
 type SortedSetRangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The members.
@@ -1436,9 +1469,9 @@ type SortedSetRangeResponse struct {
 	Missing []uint32 `protobuf:"varint,7,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	// Members whose entries could not be read.
 	Errors []*MemberError `protobuf:"bytes,8,rep,name=errors,proto3" json:"errors,omitempty"`
-	// True: the limit has cut the response, and more members of the range follow.
+	// True: more members of the range follow.
 	HasMore bool `protobuf:"varint,9,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
-	// How many members are in the range, without offset and limit.
+	// How many members are in the range, without offset and limit; 0 with `after`.
 	Matching uint32 `protobuf:"varint,3,opt,name=matching,proto3" json:"matching,omitempty"`
 	// How many the sorted set has; 0 when it does not exist.
 	Size uint32 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
@@ -1976,8 +2009,13 @@ type HashGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Their names, at most 10,000; none means all fields.
+	// Their names, at most 10,000; none means all fields, or a page of them.
 	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
+	// Not empty: a page of the fields that come after this name, which is the `next` of the page before. The pages
+	// have each field that stays in the hash once. Excludes `names`.
+	After string `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
+	// Not 0: a page of at most this many fields, up to 10,000. With `after`, 0 means 10,000. Excludes `names`.
+	Limit uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
 	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2028,6 +2066,20 @@ func (x *HashGetRequest) GetNames() []string {
 	return nil
 }
 
+func (x *HashGetRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+func (x *HashGetRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
 func (x *HashGetRequest) GetForCopy() bool {
 	if x != nil {
 		return x.ForCopy
@@ -2044,6 +2096,8 @@ type HashGetResponse struct {
 	Size uint32 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
 	// Its version; 0 when it does not exist.
 	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	// The `after` of the next page; empty at the end. Where fields have expired, a page before the end may be empty.
+	Next string `protobuf:"bytes,4,opt,name=next,proto3" json:"next,omitempty"`
 	// With for_copy: how long the response may be kept. Absent: not at all.
 	CopyTerms *CopyTerms `protobuf:"bytes,14,opt,name=copy_terms,json=copyTerms,proto3" json:"copy_terms,omitempty"`
 	// The called node's ring epoch.
@@ -2101,6 +2155,13 @@ func (x *HashGetResponse) GetVersion() uint64 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *HashGetResponse) GetNext() string {
+	if x != nil {
+		return x.Next
+	}
+	return ""
 }
 
 func (x *HashGetResponse) GetCopyTerms() *CopyTerms {
@@ -2533,7 +2594,7 @@ type ListPopRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Maximum number of elements, 1 to 10,000; 0 means 1.
+	// Maximum number of elements, 1 to 10,000; 0 means 1. A pop takes at most 1 MiB, or one larger element.
 	Count uint32 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	// True: from the front. False: from the end.
 	AtFront bool `protobuf:"varint,3,opt,name=at_front,json=atFront,proto3" json:"at_front,omitempty"`
@@ -2547,6 +2608,9 @@ type ListPopRequest struct {
 	// With 512 KiB added, it limits all later responses on the stream too. If an earlier one was larger, the batch is
 	// refused with INVALID_ARGUMENT.
 	MaxBytes uint32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// True: an element above 1 MiB stays in the list, and the error has the reason ANSWER_TOO_LARGE. A node that passes
+	// a batch on sets this in all pops but the first, so that it knows how much room they need.
+	SharesResponse bool `protobuf:"varint,6,opt,name=shares_response,json=sharesResponse,proto3" json:"shares_response,omitempty"`
 	// Milliseconds to wait for an element; 0 for not at all. The wait also ends shortly before the call's deadline, and
 	// with reason NOT_READY when the node stops. Waiters are served in the order of their arrival, and conditions are
 	// checked when there is an element. Not allowed in a batch, nor with a request id unless `wait_only` is set.
@@ -2625,6 +2689,13 @@ func (x *ListPopRequest) GetMaxBytes() uint32 {
 	return 0
 }
 
+func (x *ListPopRequest) GetSharesResponse() bool {
+	if x != nil {
+		return x.SharesResponse
+	}
+	return false
+}
+
 func (x *ListPopRequest) GetWaitMs() uint32 {
 	if x != nil {
 		return x.WaitMs
@@ -2657,7 +2728,7 @@ type ListPopResponse struct {
 	TtlSeconds float64 `protobuf:"fixed64,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
 	// The tags that the list had.
 	Tags []string `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
-	// True if max_bytes kept some of the requested elements in the list.
+	// True if their size kept some of the requested elements in the list.
 	HasMore bool `protobuf:"varint,5,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
 	// With `wait_only`: true if the caller should pop now, false if the time has passed.
 	IsDue bool `protobuf:"varint,20,opt,name=is_due,json=isDue,proto3" json:"is_due,omitempty"`
@@ -2755,7 +2826,7 @@ type ListRangeRequest struct {
 	First int32 `protobuf:"zigzag32,2,opt,name=first,proto3" json:"first,omitempty"`
 	// Maximum number of elements, up to 10,000; 0 means 10,000.
 	Count uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
-	// True: all elements from `first` on, however many. `count` must be 0.
+	// True: a whole read instead of a page. A `count` of 0 then means all elements from `first` on.
 	Unlimited bool `protobuf:"varint,4,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
 	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
@@ -2833,7 +2904,7 @@ type ListRangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In their order.
 	Elements [][]byte `protobuf:"bytes,1,rep,name=elements,proto3" json:"elements,omitempty"`
-	// True: the limit has cut the response, and more elements follow.
+	// True: more elements follow.
 	HasMore bool `protobuf:"varint,4,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
 	// How many elements the list has; 0 when it does not exist.
 	Size uint32 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
@@ -3330,7 +3401,7 @@ type SetMembersRequest struct {
 	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	// Maximum number of members, up to 10,000; 0 means 10,000.
 	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// True: members that are chosen at random, none twice. `after` must be empty.
+	// True: a whole read of members that are chosen at random, none twice. `after` must be empty.
 	AtRandom bool `protobuf:"varint,4,opt,name=at_random,json=atRandom,proto3" json:"at_random,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
 	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
@@ -3408,7 +3479,7 @@ type SetMembersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the order of their bytes, or at random.
 	Members []string `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
-	// True: the limit has cut the response, and more members follow.
+	// True: more members follow.
 	HasMore bool `protobuf:"varint,4,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
 	// How many members the set has; 0 when it does not exist.
 	Size uint32 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
@@ -3494,7 +3565,9 @@ func (x *SetMembersResponse) GetRingEpoch() uint64 {
 	return 0
 }
 
-// Sets to combine.
+// Sets to combine. Together they may have 100,000 members and max_message_bytes. An intersection takes larger sets
+// too, if the size of the smallest one times the number of the others is at most 10,000. Beyond that, the reason of
+// the error is COLLECTION_TOO_LARGE: combine the pages of SetMembers in the caller, with SetContains to intersect.
 type SetCombineRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 100 keys with the same hash tag, so that one node has them all. Their namespaces must have the same
@@ -3559,14 +3632,14 @@ func (x *SetCombineRequest) GetLimit() uint32 {
 	return 0
 }
 
-// The members of the combination.
+// The first page of the combination.
 type SetCombineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the order of their bytes.
 	Members []string `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
 	// How many there are without the limit.
 	Size uint32 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
-	// True: the limit has cut the response, and more members follow.
+	// True: more members follow.
 	HasMore bool `protobuf:"varint,3,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
 	// The called node's ring epoch.
 	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
@@ -4460,24 +4533,27 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\fexcludes_min\x18\x03 \x01(\bR\vexcludesMin\x12!\n" +
 	"\fexcludes_max\x18\x04 \x01(\bR\vexcludesMaxB\x06\n" +
 	"\x04_minB\x06\n" +
-	"\x04_max\"\xaf\x02\n" +
+	"\x04_max\"\xc5\x02\n" +
 	"\x16SortedSetRemoveRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x122\n" +
 	"\amembers\x18\x02 \x01(\v2\x16.cacheservice.v1.NamesH\x00R\amembers\x122\n" +
 	"\x05ranks\x18\x03 \x01(\v2\x1a.cacheservice.v1.RankRangeH\x00R\x05ranks\x125\n" +
 	"\x06scores\x18\x04 \x01(\v2\x1b.cacheservice.v1.ScoreRangeH\x00R\x06scores\x12#\n" +
 	"\rhighest_first\x18\x05 \x01(\bR\fhighestFirst\x126\n" +
-	"\x05terms\x18\x06 \x01(\v2 .cacheservice.v1.CollectionTermsR\x05termsB\a\n" +
+	"\x05terms\x18\x06 \x01(\v2 .cacheservice.v1.CollectionTermsR\x05terms\x12\x14\n" +
+	"\x05limit\x18\a \x01(\rR\x05limitB\a\n" +
 	"\x05which\"\x8a\x01\n" +
 	"\x17SortedSetRemoveResponse\x126\n" +
 	"\x05state\x18\x01 \x01(\v2 .cacheservice.v1.CollectionStateR\x05state\x12\x18\n" +
 	"\aremoved\x18\x02 \x01(\rR\aremoved\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x89\x03\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa1\x03\n" +
 	"\x15SortedSetRangeRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x122\n" +
 	"\x05ranks\x18\x02 \x01(\v2\x1a.cacheservice.v1.RankRangeH\x00R\x05ranks\x125\n" +
-	"\x06scores\x18\x03 \x01(\v2\x1b.cacheservice.v1.ScoreRangeH\x00R\x06scores\x12#\n" +
+	"\x06scores\x18\x03 \x01(\v2\x1b.cacheservice.v1.ScoreRangeH\x00R\x06scores\x12\x16\n" +
+	"\x05after\x18\n" +
+	" \x01(\tH\x00R\x05after\x12#\n" +
 	"\rhighest_first\x18\x04 \x01(\bR\fhighestFirst\x12\x16\n" +
 	"\x06offset\x18\x05 \x01(\rR\x06offset\x12\x14\n" +
 	"\x05limit\x18\x06 \x01(\rR\x05limit\x12&\n" +
@@ -4534,15 +4610,18 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\x05state\x18\x01 \x01(\v2 .cacheservice.v1.CollectionStateR\x05state\x12\x14\n" +
 	"\x05added\x18\x02 \x01(\rR\x05added\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"S\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x7f\n" +
 	"\x0eHashGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05names\x18\x02 \x03(\tR\x05names\x12\x19\n" +
-	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\"\xcd\x01\n" +
+	"\x05names\x18\x02 \x03(\tR\x05names\x12\x14\n" +
+	"\x05after\x18\x03 \x01(\tR\x05after\x12\x14\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x19\n" +
+	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\"\xe1\x01\n" +
 	"\x0fHashGetResponse\x122\n" +
 	"\x06fields\x18\x01 \x03(\v2\x1a.cacheservice.v1.HashFieldR\x06fields\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\rR\x04size\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\x129\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
+	"\x04next\x18\x04 \x01(\tR\x04next\x129\n" +
 	"\n" +
 	"copy_terms\x18\x0e \x01(\v2\x1a.cacheservice.v1.CopyTermsR\tcopyTerms\x12\x1d\n" +
 	"\n" +
@@ -4577,13 +4656,14 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\x10ListPushResponse\x126\n" +
 	"\x05state\x18\x01 \x01(\v2 .cacheservice.v1.CollectionStateR\x05state\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xfb\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa4\x02\n" +
 	"\x0eListPopRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12\x19\n" +
 	"\bat_front\x18\x03 \x01(\bR\aatFront\x126\n" +
 	"\x05terms\x18\x04 \x01(\v2 .cacheservice.v1.CollectionTermsR\x05terms\x12\x1b\n" +
-	"\tmax_bytes\x18\x05 \x01(\rR\bmaxBytes\x12\x17\n" +
+	"\tmax_bytes\x18\x05 \x01(\rR\bmaxBytes\x12'\n" +
+	"\x0fshares_response\x18\x06 \x01(\bR\x0esharesResponse\x12\x17\n" +
 	"\await_ms\x18\x14 \x01(\rR\x06waitMs\x12\x1b\n" +
 	"\twait_only\x18\x15 \x01(\bR\bwaitOnly\x12\x1b\n" +
 	"\twaited_ms\x18\x16 \x01(\rR\bwaitedMs\"\xeb\x01\n" +
@@ -4962,6 +5042,7 @@ func file_cacheservice_v1_collections_proto_init() {
 	file_cacheservice_v1_collections_proto_msgTypes[13].OneofWrappers = []any{
 		(*SortedSetRangeRequest_Ranks)(nil),
 		(*SortedSetRangeRequest_Scores)(nil),
+		(*SortedSetRangeRequest_After)(nil),
 	}
 	file_cacheservice_v1_collections_proto_msgTypes[44].OneofWrappers = []any{
 		(*CollectionOperation_SortedSetAdd)(nil),

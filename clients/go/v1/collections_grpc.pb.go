@@ -2,11 +2,10 @@
 //
 // The conventions of cache.proto hold here, too. In addition:
 //   - A collection is one entry of the cache. It expires, is evicted, listed by Scan, and removed by Delete, by
-//     its tags and by its prefix as any other. Its size in bytes is at most the setting max_collection_bytes, and
-//     it has at most 100,000 members, fields or elements. A write beyond that ends with RESOURCE_EXHAUSTED,
-//     reason COLLECTION_TOO_LARGE, and changes nothing.
+//     its tags and by its prefix as any other. It may grow to the memory that its namespace has on a node. A write
+//     beyond that ends with RESOURCE_EXHAUSTED, reason NAMESPACE_FULL, and changes nothing.
 //   - Members and the names of fields are UTF-8 text of 1 to 3,072 bytes. Elements of lists and the values of
-//     fields are 0 bytes to max_collection_bytes.
+//     fields are 0 bytes to max_value_bytes.
 //   - An empty collection does not exist: removing the last member removes the entry, and so does the expiry of
 //     the last field of a hash.
 //   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
@@ -18,8 +17,13 @@
 //     it also removes an entry that says that the key is absent.
 //   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
 //     response reveals the members, fields or elements that were there.
-//   - A request lists at most 10,000 members, fields or elements, and so does a response, except for one with all fields
-//     of a hash, or to a request with `unlimited`. A response that its limit has cut says so in `has_more`.
+//   - A request lists at most 10,000 members, fields or elements.
+//   - A page has at most 10,000 of them, and at most 2 MiB unless it has only one. It may therefore be shorter than
+//     its limit: only `has_more` or `next` tells whether more follow.
+//   - A whole read is a request with `unlimited`, or for all or the named fields of a hash. It is never cut. Beyond
+//     100,000 elements or max_message_bytes, it ends with RESOURCE_EXHAUSTED, reason COLLECTION_TOO_LARGE.
+//   - So does a write that would remove more than 10,000 members of a sorted set by rank, score or `keep_` bound,
+//     unless fewer than 10,000 remain. It changes nothing; use the `limit` of SortedSetRemove.
 //   - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
 //     no collection.
 
@@ -81,7 +85,7 @@ type CollectionServiceClient interface {
 	SortedSetScores(ctx context.Context, in *SortedSetScoresRequest, opts ...grpc.CallOption) (*SortedSetScoresResponse, error)
 	// Writes fields of a hash. Idempotent, except for conditions.
 	HashSet(ctx context.Context, in *HashSetRequest, opts ...grpc.CallOption) (*HashSetResponse, error)
-	// Reads some fields of a hash, or all. Idempotent.
+	// Reads some fields of a hash, a page of them, or all. Idempotent.
 	HashGet(ctx context.Context, in *HashGetRequest, opts ...grpc.CallOption) (*HashGetResponse, error)
 	// Removes fields of a hash. Idempotent.
 	HashRemove(ctx context.Context, in *HashRemoveRequest, opts ...grpc.CallOption) (*HashRemoveResponse, error)
@@ -101,7 +105,7 @@ type CollectionServiceClient interface {
 	SetContains(ctx context.Context, in *SetContainsRequest, opts ...grpc.CallOption) (*SetContainsResponse, error)
 	// Reads members of a set: by page, or at random. Idempotent.
 	SetMembers(ctx context.Context, in *SetMembersRequest, opts ...grpc.CallOption) (*SetMembersResponse, error)
-	// Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent.
+	// Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent.
 	SetCombine(ctx context.Context, in *SetCombineRequest, opts ...grpc.CallOption) (*SetCombineResponse, error)
 }
 
@@ -301,7 +305,7 @@ type CollectionServiceServer interface {
 	SortedSetScores(context.Context, *SortedSetScoresRequest) (*SortedSetScoresResponse, error)
 	// Writes fields of a hash. Idempotent, except for conditions.
 	HashSet(context.Context, *HashSetRequest) (*HashSetResponse, error)
-	// Reads some fields of a hash, or all. Idempotent.
+	// Reads some fields of a hash, a page of them, or all. Idempotent.
 	HashGet(context.Context, *HashGetRequest) (*HashGetResponse, error)
 	// Removes fields of a hash. Idempotent.
 	HashRemove(context.Context, *HashRemoveRequest) (*HashRemoveResponse, error)
@@ -321,7 +325,7 @@ type CollectionServiceServer interface {
 	SetContains(context.Context, *SetContainsRequest) (*SetContainsResponse, error)
 	// Reads members of a set: by page, or at random. Idempotent.
 	SetMembers(context.Context, *SetMembersRequest) (*SetMembersResponse, error)
-	// Reads the members that are in any, or in all, of several sets with one hash tag. Idempotent.
+	// Reads the members that are in any, or in all, of several sets with one hash tag, or colocated ones. Idempotent.
 	SetCombine(context.Context, *SetCombineRequest) (*SetCombineResponse, error)
 	mustEmbedUnimplementedCollectionServiceServer()
 }

@@ -62,7 +62,9 @@ async def test_the_messages_of_one_connection_keep_their_order_across_channels(
         await named.pipeline(*[f"SUBSCRIBE {room}" for room in rooms])
         await pattern("PSUBSCRIBE room:*")
         messages = [b"%d" % number for number in range(120)]
-        commands = [["PUBLISH", rooms[at * 2 // 3 % 8], each] for at, each in enumerate(messages)]
+        commands: list[list[str | bytes]] = [
+            ["PUBLISH", rooms[at * 2 // 3 % 8], each] for at, each in enumerate(messages)
+        ]
         assert await writer.pipeline(*commands) == [2] * len(messages)
         for reader in (named, pattern):
             assert [(await reader.receive())[-1] for _ in messages] == messages

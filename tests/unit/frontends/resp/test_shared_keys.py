@@ -6,9 +6,10 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.operations import TransactionResult
 from cacheservice.resp import transaction
 from cacheservice.server.gateway import Caller, resolve
-from cacheservice.store import is_provisional, unpack
+from cacheservice.store import Packed, is_provisional, unpack
 from tests.unit.frontends.resp.clients import Command, RedisClient, RedisCluster, redis_cluster
 from tests.unit.node.collections.tiny import tiny_sizes
 
@@ -76,6 +77,7 @@ async def test_a_retry_gets_the_replies_of_its_first_attempt(
     for seconds in (-1.0, 3_600.0):
         monkeypatch.setattr(transaction, "PIPELINE_SECONDS", seconds)
         [result] = await resolve(gateway.execute(Caller(""), [pipeline], None))
+        assert isinstance(result, TransactionResult)
         assert result.response == [b":1\r\n"]
     assert await redis("GET a") == b"1"
 
@@ -109,8 +111,8 @@ async def test_the_namespaces_policy_applies_to_each_command() -> None:
         redis, shard = await cluster.connect(), cluster.servers["n1"]._node.shard
         shard.settling._known_since, shard.settling._past_terms = -(1 << 50), []
         await redis.pipeline("DEL s:a", "SET s:a v", "INCR s:b", "SET s:b v", "SET t:a v EX 900", "GET t:a")
-        assert [is_provisional(shard.store.peek(key, 0)) for key in ("s:a", "s:b")] == [True, False]
-        assert unpack(shard.store.peek("t:a", 0)).stale_ms == 60_000
+        assert [is_provisional(shard.store.peek(key, 0) or b"") for key in ("s:a", "s:b")] == [True, False]
+        assert unpack(Packed(shard.store.peek("t:a", 0) or b"")).stale_ms == 60_000
 
 
 async def test_a_command_in_slices_ends_before_the_next_begins(redis: RedisClient) -> None:

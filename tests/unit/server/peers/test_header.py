@@ -164,6 +164,7 @@ async def test_the_transport_sends_every_call_with_the_present_header(
         "hand_over": lambda: transport.hand_over(
             "n1", [], if_room=False, term=1, sender_entries=0, **patient
         ),
+        "stage": lambda: transport.stage("n1", "key", b"", size=0, if_room=False, **patient),
         "hints": lambda: transport.pass_hints("n1", [], term=1, **patient),
         "offer": lambda: transport.offer("n1", [], kind=OfferKind.WRITES, **patient),
         "agree": lambda: transport.agree("n1", Message(0, Step.PING), **patient),

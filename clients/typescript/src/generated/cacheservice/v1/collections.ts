@@ -124,6 +124,7 @@ export interface SortedSetRemoveRequest {
   scores?: ScoreRange | undefined;
   highestFirst: boolean;
   terms: CollectionTerms | undefined;
+  limit: number;
 }
 
 export interface SortedSetRemoveResponse {
@@ -136,6 +137,7 @@ export interface SortedSetRangeRequest {
   key: string;
   ranks?: RankRange | undefined;
   scores?: ScoreRange | undefined;
+  after?: string | undefined;
   highestFirst: boolean;
   offset: number;
   limit: number;
@@ -206,6 +208,8 @@ export interface HashSetResponse {
 export interface HashGetRequest {
   key: string;
   names: string[];
+  after: string;
+  limit: number;
   forCopy: boolean;
 }
 
@@ -213,6 +217,7 @@ export interface HashGetResponse {
   fields: HashField[];
   size: number;
   version: bigint;
+  next: string;
   copyTerms: CopyTerms | undefined;
   ringEpoch: bigint;
 }
@@ -262,6 +267,7 @@ export interface ListPopRequest {
   atFront: boolean;
   terms: CollectionTerms | undefined;
   maxBytes: number;
+  sharesResponse: boolean;
   waitMs: number;
   waitOnly: boolean;
   waitedMs: number;
@@ -1425,7 +1431,15 @@ export const ScoreRange: MessageFns<ScoreRange> = {
 };
 
 function createBaseSortedSetRemoveRequest(): SortedSetRemoveRequest {
-  return { key: "", members: undefined, ranks: undefined, scores: undefined, highestFirst: false, terms: undefined };
+  return {
+    key: "",
+    members: undefined,
+    ranks: undefined,
+    scores: undefined,
+    highestFirst: false,
+    terms: undefined,
+    limit: 0,
+  };
 }
 
 export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
@@ -1447,6 +1461,9 @@ export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
     }
     if (message.terms !== undefined) {
       CollectionTerms.encode(message.terms, writer.uint32(50).fork()).join();
+    }
+    if (message.limit !== 0) {
+      writer.uint32(56).uint32(message.limit);
     }
     return writer;
   },
@@ -1512,6 +1529,14 @@ export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
             message.terms = CollectionTerms.decode(reader, reader.uint32());
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.limit = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1543,6 +1568,7 @@ export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
     message.terms = (object.terms !== undefined && object.terms !== null)
       ? CollectionTerms.fromPartial(object.terms)
       : undefined;
+    message.limit = object.limit ?? 0;
     return message;
   },
 };
@@ -1636,6 +1662,7 @@ function createBaseSortedSetRangeRequest(): SortedSetRangeRequest {
     key: "",
     ranks: undefined,
     scores: undefined,
+    after: undefined,
     highestFirst: false,
     offset: 0,
     limit: 0,
@@ -1656,6 +1683,9 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
     }
     if (message.scores !== undefined) {
       ScoreRange.encode(message.scores, writer.uint32(26).fork()).join();
+    }
+    if (message.after !== undefined) {
+      writer.uint32(82).string(message.after);
     }
     if (message.highestFirst !== false) {
       writer.uint32(32).bool(message.highestFirst);
@@ -1716,6 +1746,14 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
             }
 
             message.scores = ScoreRange.decode(reader, reader.uint32());
+            continue;
+          }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.after = reader.string();
             continue;
           }
           case 4: {
@@ -1798,6 +1836,7 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
     message.scores = (object.scores !== undefined && object.scores !== null)
       ? ScoreRange.fromPartial(object.scores)
       : undefined;
+    message.after = object.after ?? undefined;
     message.highestFirst = object.highestFirst ?? false;
     message.offset = object.offset ?? 0;
     message.limit = object.limit ?? 0;
@@ -2627,7 +2666,7 @@ export const HashSetResponse: MessageFns<HashSetResponse> = {
 };
 
 function createBaseHashGetRequest(): HashGetRequest {
-  return { key: "", names: [], forCopy: false };
+  return { key: "", names: [], after: "", limit: 0, forCopy: false };
 }
 
 export const HashGetRequest: MessageFns<HashGetRequest> = {
@@ -2637,6 +2676,12 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
     }
     for (const v of message.names) {
       writer.uint32(18).string(v!);
+    }
+    if (message.after !== "") {
+      writer.uint32(26).string(message.after);
+    }
+    if (message.limit !== 0) {
+      writer.uint32(32).uint32(message.limit);
     }
     if (message.forCopy !== false) {
       writer.uint32(112).bool(message.forCopy);
@@ -2673,6 +2718,22 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
             message.names.push(reader.string());
             continue;
           }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.after = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.limit = reader.uint32();
+            continue;
+          }
           case 14: {
             if (tag !== 112) {
               break;
@@ -2700,13 +2761,15 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
     const message = createBaseHashGetRequest();
     message.key = object.key ?? "";
     message.names = object.names?.map((e) => e) || [];
+    message.after = object.after ?? "";
+    message.limit = object.limit ?? 0;
     message.forCopy = object.forCopy ?? false;
     return message;
   },
 };
 
 function createBaseHashGetResponse(): HashGetResponse {
-  return { fields: [], size: 0, version: 0n, copyTerms: undefined, ringEpoch: 0n };
+  return { fields: [], size: 0, version: 0n, next: "", copyTerms: undefined, ringEpoch: 0n };
 }
 
 export const HashGetResponse: MessageFns<HashGetResponse> = {
@@ -2722,6 +2785,9 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
         throw new globalThis.Error("value provided for field message.version of type uint64 too large");
       }
       writer.uint32(24).uint64(message.version);
+    }
+    if (message.next !== "") {
+      writer.uint32(34).string(message.next);
     }
     if (message.copyTerms !== undefined) {
       CopyTerms.encode(message.copyTerms, writer.uint32(114).fork()).join();
@@ -2772,6 +2838,14 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
             message.version = reader.uint64() as bigint;
             continue;
           }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.next = reader.string();
+            continue;
+          }
           case 14: {
             if (tag !== 114) {
               break;
@@ -2808,6 +2882,7 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
     message.fields = object.fields?.map((e) => HashField.fromPartial(e)) || [];
     message.size = object.size ?? 0;
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
+    message.next = object.next ?? "";
     message.copyTerms = (object.copyTerms !== undefined && object.copyTerms !== null)
       ? CopyTerms.fromPartial(object.copyTerms)
       : undefined;
@@ -3357,7 +3432,17 @@ export const ListPushResponse: MessageFns<ListPushResponse> = {
 };
 
 function createBaseListPopRequest(): ListPopRequest {
-  return { key: "", count: 0, atFront: false, terms: undefined, maxBytes: 0, waitMs: 0, waitOnly: false, waitedMs: 0 };
+  return {
+    key: "",
+    count: 0,
+    atFront: false,
+    terms: undefined,
+    maxBytes: 0,
+    sharesResponse: false,
+    waitMs: 0,
+    waitOnly: false,
+    waitedMs: 0,
+  };
 }
 
 export const ListPopRequest: MessageFns<ListPopRequest> = {
@@ -3376,6 +3461,9 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
     }
     if (message.maxBytes !== 0) {
       writer.uint32(40).uint32(message.maxBytes);
+    }
+    if (message.sharesResponse !== false) {
+      writer.uint32(48).bool(message.sharesResponse);
     }
     if (message.waitMs !== 0) {
       writer.uint32(160).uint32(message.waitMs);
@@ -3442,6 +3530,14 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
             message.maxBytes = reader.uint32();
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.sharesResponse = reader.bool();
+            continue;
+          }
           case 20: {
             if (tag !== 160) {
               break;
@@ -3490,6 +3586,7 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
       ? CollectionTerms.fromPartial(object.terms)
       : undefined;
     message.maxBytes = object.maxBytes ?? 0;
+    message.sharesResponse = object.sharesResponse ?? false;
     message.waitMs = object.waitMs ?? 0;
     message.waitOnly = object.waitOnly ?? false;
     message.waitedMs = object.waitedMs ?? 0;
