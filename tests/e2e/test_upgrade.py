@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.processes import PATIENT, settled
 from tests.e2e.test_elasticity import Load, drain
 
-BASELINE = "96b8af0a78729945bda071cf75882930b55042fc"
+BASELINE = "771ec7d266dd8559bd3fb93cd21f1b85a22a2d15"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
