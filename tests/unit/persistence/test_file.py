@@ -80,7 +80,9 @@ def test_blocks_are_read_in_the_order_in_which_they_are_restored(
     tmp_path_factory: pytest.TempPathFactory, some: list[SnapshotBlock]
 ) -> None:
     path = written(tmp_path_factory.getbasetemp() / "some.snapshot", some)
-    expected = sorted(some, key=lambda block: (KINDS.index(block.kind), block.warmth))
+    expected = sorted(
+        some, key=lambda block: (KINDS.index(block.kind.replace("parts", "entries")), block.warmth)
+    )
     assert read(path) == expected
 
 
@@ -113,7 +115,7 @@ def test_so_are_the_dictionaries(tmp_path: Path) -> None:
 
 def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
     """If this fails because entries are packed differently now, the format needs a new number."""
-    range_tombstones, tombstones, entries = read(Path(__file__).with_name("format_2.snapshot"))
+    range_tombstones, tombstones, entries = read(Path(__file__).with_name("format_3.snapshot"))
     assert [range_tombstone_from(row) for row in range_tombstones.rows] == [
         RangeTombstone(RangeKind.PREFIX, "old:", 10)
     ]

@@ -11,7 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cacheservice.node.collections.large import large_in
+from cacheservice.node.collections.sorted_sets import LargeSortedSet
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.persistence.assembly import Assembly
 from cacheservice.persistence.blocks import (
     DROPPED,
     ENTRIES,
@@ -21,6 +24,7 @@ from cacheservice.persistence.blocks import (
     TOMBSTONES,
     SnapshotBlock,
     SnapshotTime,
+    changes_from,
     deletion_from,
     range_tombstone_from,
 )
@@ -187,7 +191,9 @@ def test_there_may_be_more_files_than_a_process_may_open(tmp_path: Path) -> None
 
 def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
     """If this fails because something is written differently now, the format needs a new number."""
-    range_tombstones, let_go, tombstones, entries = read(Path(__file__).with_name("format_2.journal"))
+    range_tombstones, let_go, tombstones, entries, parts, summaries = read(
+        Path(__file__).with_name("format_3.journal")
+    )
     assert [range_tombstone_from(row) for row in range_tombstones.rows] == [
         RangeTombstone(RangeKind.PREFIX, "old:", 10)
     ]
@@ -198,6 +204,12 @@ def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
         "user:1": ada,
         "grün": Entry(b"", 8, 2_000),
     }
+    assembly = Assembly()
+    assembly.add_parts(list(parts.rows))
+    [board] = assembly.complete(changes_from(summaries.kind, list(summaries.rows), 0), [])
+    contents = large_in(board.packed or b"")
+    assert contents is not None
+    assert LargeSortedSet(contents, 100).by_rank() == ([b"bob", b"ada"], [-1.0, 2.5])
 
 
 @pytest.mark.parametrize(

@@ -166,7 +166,8 @@ def test_an_intersection_reads_only_its_smallest_key(run: Node, monkeypatch: pyt
 
 def test_a_combination_may_be_large(run: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "CPU_SECONDS", 1_000.0)
-    run("SADD {k}s " + " ".join(map(str, range(10_001))))
+    run("SADD {k}s " + " ".join(map(str, range(10_000))))
+    run("SADD {k}s 10000")
     assert run("SUNIONSTORE {k}t {k}s") == run("ZUNIONSTORE {k}z 1 {k}s WEIGHTS -2") == 10_001
     assert (run("SISMEMBER {k}t 77"), run("ZSCORE {k}z 77"), run("ZRANK {k}z 10")) == (1, -2, 2)
 
