@@ -43,7 +43,7 @@ ROWS: Final = 0
 ORDER: Final = 1
 """The tree of a sorted set's members by score, or of a hash's expiring fields by time."""
 MAX_UNDONE_ROWS: Final = 1_000
-"""A delta that removes more rows from a tree cannot be undone."""
+"""A delta that removes more rows from a tree, or has more splices, cannot be undone."""
 
 _SUMMARY: Final = Struct("=QIH")
 _DELTA: Final = Struct("=QQI")
@@ -173,7 +173,7 @@ def _inverse(tree: Node, splices: list[Splice]) -> list[Splice] | None:
     shift = removed = 0
     for start, stop, rows in splices:
         removed += stop - start
-        if removed > MAX_UNDONE_ROWS:
+        if max(removed, len(splices)) > MAX_UNDONE_ROWS:
             return None
         added = count_rows(rows)
         undo.append((start + shift, start + shift + added, rows_between(tree, start, stop)))

@@ -132,12 +132,16 @@ def find(node: Node, key: bytes) -> tuple[int, bytes | None]:
         for index in range(low - 1):
             rank += children[index].count
         node = children[low - 1]
-    rows, at = node.data, 0
-    while at < len(rows):
-        start, value, at = _bounds(rows, at)
-        found = rows[start:value]
-        if found >= key:
-            return rank, rows[value:at] if found == key else None
+    rows, at, end = node.data, 0, node.size
+    while at < end:
+        size = rows[at]
+        if size != _LONG:  # `_bounds`, inlined for uncompiled nodes.
+            start, value = at + 2, at + 2 + size
+            at = value + rows[at + 1]
+        else:
+            start, value, at = _bounds(rows, at)
+        if rows[start:value] >= key:
+            return rank, rows[value:at] if rows[start:value] == key else None
         rank += 1
     return rank, None
 
@@ -158,10 +162,11 @@ def _collect(node: Node, start: int, stop: int, runs: list[bytes]) -> None:
     for child in node.children:
         if stop <= 0:
             break
-        if start < child.count:
+        count = child.count
+        if start < count:
             _collect(child, start, stop, runs)
-        start -= child.count
-        stop -= child.count
+        start -= count
+        stop -= count
 
 
 def offset_of(node: Node, rank: int) -> int:
@@ -234,7 +239,11 @@ def _spliced(node: Node, splices: list[Splice], offset: int) -> list[Node]:
         return _spliced_leaf(node, splices, offset)
     children: list[Node] = []
     last, index, is_sparse = node.children[-1], 0, False
+    count, size, memory = node.count, node.size, node.memory
     for child in node.children:
+        if index == len(splices):
+            children.append(child)
+            continue
         end, first = offset + child.count, index
         while index < len(splices) and (splices[index][0] < end or child is last):
             index += 1
@@ -242,14 +251,18 @@ def _spliced(node: Node, splices: list[Splice], offset: int) -> list[Node]:
             children.append(child)
         else:
             start, stop, _ = splices[index - 1]
+            count, size, memory = count - child.count, size - child.size, memory - child.memory
             if start >= offset or stop < end:
                 for new in _spliced(child, splices[first:index], offset):
                     children.append(new)
+                    count, size, memory = count + new.count, size + new.size, memory + new.memory
                     is_sparse = is_sparse or _is_sparse(new)
             if stop > end:
                 index -= 1
         offset = end
-    return _branches(_merged(children) if is_sparse else children)
+    if is_sparse or not 0 < len(children) <= FANOUT:
+        return _branches(_merged(children) if is_sparse else children)
+    return [Node(b"", children, children[0].first, count, size, memory)]
 
 
 def _spliced_leaf(leaf: Node, splices: list[Splice], offset: int) -> list[Node]:

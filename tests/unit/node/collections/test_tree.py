@@ -52,6 +52,8 @@ def height_of(node: Node) -> int:
         return 0
     assert len(node.children) <= tree.FANOUT
     assert all(child.count for child in node.children)
+    assert node.size == sum(child.size for child in node.children)
+    assert node.memory == tree.NODE_BYTES + sum(child.memory for child in node.children)
     [height] = {height_of(child) for child in node.children}
     return height + 1
 
