@@ -109,6 +109,7 @@ def main() -> None:
             for start in range(0, options.players, BATCH):
                 loader.zadd(KEY, {name(n): random.randrange(10**6) for n in range(start, start + BATCH)})
             print(f"{loader.zcard(KEY):,} players, {loader.memory_usage(KEY) / 1e6:.0f} MB")
+        cluster.nodes[0].snapshot()
         run(cluster, options.players)
 
 

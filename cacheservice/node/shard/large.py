@@ -64,7 +64,9 @@ def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", 
     """
     deltas, before, version = large.pending(), stored(shard, key), version_of(packed)
     shard.staging.release(key, large.base)
-    shard.put(key, version, large.committed().attached_to(packed), cold)
+    committed = large.committed()
+    shard.put(key, version, committed.attached_to(packed), cold)
+    shard.lazy_free.stored(key, committed, large.base)
     shard.disk.edited(key, large.replaces if before is None else before.revision, deltas, large)
     if shard.makes_deltas:
         shard.backlog.add(deltas)

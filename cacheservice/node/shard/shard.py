@@ -20,6 +20,7 @@ from cacheservice.node.shard.completions import Completions
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.cursors import Cursors
 from cacheservice.node.shard.disk.disk import Disk
+from cacheservice.node.shard.lazy_free import LazyFree
 from cacheservice.node.shard.leases import Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES
@@ -84,6 +85,7 @@ class Shard:
         self.backlog = Backlog()
         self.cursors = Cursors(self.budgets)
         self.staging = Staging(store, clock)
+        self.lazy_free = LazyFree(store)
         self.changes = ChangeFeed()
         self.disk = Disk(node_id, namespaces, self.report_evictions)
         self.on_script_error: Callable[[list[bytes], str], None] | None = None

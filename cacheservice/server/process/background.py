@@ -35,10 +35,11 @@ async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def maintain_store(shard: Shard, clock: Clock) -> None:
-    """Removes expired entries, leases and completion records, and dictionaries that no entry needs."""
+    """Removes expired entries, leases and completion records, and what no entry needs any more."""
     while True:
         more = shard.store.maintain(clock.now_ms())
         more |= shard.leases.maintain()
+        more |= shard.lazy_free.maintain(clock.now_ms())
         shard.completions.expire(clock.now_ms())
         shard.compression.maintain()
         await asyncio.sleep(0 if more else _IDLE_SECONDS)

@@ -1,0 +1,45 @@
+"""Frees large collections in steps after they have left the store, like Redis's UNLINK."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.node.collections.large import Large, large_in
+from cacheservice.node.collections.tree import Node
+from cacheservice.store import PartitionedStore, Store
+
+MIN_BYTES: Final = 4 << 20
+"""Memory from which freeing a collection at once takes about a millisecond."""
+NODES_PER_STEP: Final = 2_000
+
+
+class LazyFree:
+    """Keeps a reference to each very large collection, so that no deletion, eviction or expiry frees it."""
+
+    def __init__(self, store: Store | PartitionedStore) -> None:
+        self._store = store
+        self._held: dict[str, Large] = {}
+        self._unfreed: list[Node] = []
+
+    def stored(self, key: str, large: Large, base: int) -> None:
+        """Records a key's new contents, which derive from the revision `base`."""
+        old = self._held.pop(key, None)
+        if old is not None and (old.revision != base or old.memory > large.memory + MIN_BYTES):
+            self._unfreed += [old.rows, old.order]
+        if large.memory >= MIN_BYTES:
+            self._held[key] = large
+
+    def maintain(self, now: int) -> bool:
+        """Does one step; returns True if more is waiting. Nodes that are still in use stay, of course."""
+        unfreed = self._unfreed
+        if not unfreed:
+            for key, large in list(self._held.items()):
+                packed = self._store.peek(key, now)
+                if packed is None or large_in(packed) is not large:
+                    del self._held[key]
+                    unfreed += [large.rows, large.order]
+        for _ in range(NODES_PER_STEP):
+            if not unfreed:
+                return False
+            unfreed += unfreed.pop().children
+        return True
