@@ -178,22 +178,23 @@ Args = list[bytes]
 
 
 class RandomCommands:
-    def __init__(self, seed: int, tag: bytes, now: int) -> None:
+    def __init__(self, seed: int, tag: bytes, now: int, *, is_colocated: bool = False) -> None:
         """All keys begin with `tag`: a hash tag, or nothing. `now` is in seconds since 1970."""
         self._random = Random(seed)
         self._tag = tag
+        self._has_one_owner = is_colocated or bool(tag)
         self._now = now
         self._steps = iter(self._random.sample(range(1, 30_000), 2_000))
         self._long = cycle(_LONG_MEMBERS)
-        self._templates = WRITES * 3 + GROWTH + ANY_OWNERS + (ONE_OWNER if tag else [])
+        self._templates = WRITES * 3 + GROWTH + ANY_OWNERS + (ONE_OWNER if self._has_one_owner else [])
 
     def sequence(self, length: int) -> list[Args]:
         """Returns at least `length` commands, and then those that read every key."""
         commands: list[Args] = []
         while len(commands) < length:
-            if self._tag and self._random.random() < 0.05:
+            if self._has_one_owner and self._random.random() < 0.05:
                 commands += self._transaction()
-            elif self._tag and self._random.random() < 0.05:
+            elif self._has_one_owner and self._random.random() < 0.05:
                 commands += map(self._in_script, self._one_of(self._templates))
             else:
                 commands += self._one_of(self._templates + OUTSIDE_MULTI)
@@ -203,7 +204,8 @@ class RandomCommands:
         ]
 
     def _in_script(self, args: Args) -> Args:
-        keys = [arg for arg in args if arg.startswith(self._tag)]
+        """Declares no keys in a colocated database."""
+        keys = [arg for arg in args if self._tag and arg.startswith(self._tag)]
         has_doubles = args[0].upper().startswith((b"Z", b"BZ"))
         version = 2 if has_doubles else self._random.choice([2, 3])
         script = b"redis.setresp(%d) return redis.pcall(unpack(ARGV))" % version

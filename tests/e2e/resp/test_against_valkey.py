@@ -105,20 +105,22 @@ def valkey(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisProcess]:
 @pytest.fixture(scope="module")
 def ports() -> Iterator[list[int]]:
     pytest.importorskip("lupa")
-    with LocalCluster(3, redis_listen="127.0.0.1:0", redis_scripts=True) as cluster:
+    namespaces = {"@db15": {"colocate": True}}
+    with LocalCluster(3, redis_listen="127.0.0.1:0", redis_scripts=True, namespaces=namespaces) as cluster:
         yield [server.redis_port for server in cluster.servers.values()]
 
 
 @pytest.mark.parametrize("version", [2, 3])
-@pytest.mark.parametrize("tag", [b"{tag}", b""], ids=["one owner", "several owners"])
+@pytest.mark.parametrize("keys", ["one hash tag", "several owners", "colocated"])
 def test_replies_are_the_same(
-    valkey: RedisProcess, ports: list[int], version: int, tag: bytes, monkeypatch: pytest.MonkeyPatch
+    valkey: RedisProcess, ports: list[int], version: int, keys: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    tag, is_colocated = b"{tag}" if keys == "one hash tag" else b"", keys == "colocated"
     for number in range(SEQUENCES):
         monkeypatch.setattr(slices, "SLICE_ELEMENTS", 1_000 if number % 4 == 0 else 9)
         seed, now = 2 * number + version, int(time.time())
-        start = [[b"SELECT", b"%d" % (number % 2)], [b"FLUSHDB"]]
-        commands = start + RandomCommands(seed, tag, now).sequence(300)
+        start = [[b"SELECT", b"%d" % (15 if is_colocated else number % 2)], [b"FLUSHDB"]]
+        commands = start + RandomCommands(seed, tag, now, is_colocated=is_colocated).sequence(300)
         expected = replies(valkey.port, version, commands, now)
         found = replies(ports[number % len(ports)], version, commands, now)
         for at, args in enumerate(commands):

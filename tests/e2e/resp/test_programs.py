@@ -32,14 +32,17 @@ from tests.programs import installed
 
 IN_CI = {
     "python": "redis_py redis_py_pipeline redis_py_lock redis_py_cache django_cache django_redis"
+    " django_cacheops django_cacheops_inside_out"
     " flask_caching flask_session flask_limiter limits",
     "node": "ioredis node_redis",
     "java": "jedis",
     "go": "go_redis rueidis rueidis_cache rueidisaside redis_rate redsync",
 }
 IN_SOAK = {
-    "python_soak": "glide dogpile aiocache cashews litellm langchain celery celery_with_hash_tag",
-    "node_soak": "keyv cache_manager connect_redis rate_limiter_flexible rate_limit_redis",
+    "python_soak": "glide dogpile aiocache cashews litellm langchain celery celery_with_hash_tag"
+    " dramatiq huey redbeat redis_lock throttled fastapi_cache",
+    "node_soak": "keyv cache_manager connect_redis rate_limiter_flexible rate_limit_redis"
+    " bottleneck redlock socket_io async_cache_dedupe",
     "java_soak": "lettuce spring_cache spring_template spring_session spring_session_indexed redisson",
     "php": "phpredis php_sessions symfony symfony_tags symfony_generic_tags laravel",
     "ruby": "rails",
@@ -140,8 +143,10 @@ def command_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], list
 
 @pytest.fixture(scope="module")
 def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[int]]:
-    flags = ("--redis-listen", "127.0.0.1:0", "--redis-scripts", "true")
-    with patient_cluster(tmp_path_factory.mktemp("nodes"), 3, *flags) as cluster:
+    config = tmp_path_factory.mktemp("nodes") / "node.toml"
+    config.write_text('[namespaces."@db15"]\ncolocate = true\n')
+    flags = ("--config", str(config), "--redis-listen", "127.0.0.1:0", "--redis-scripts", "true")
+    with patient_cluster(config.parent, 3, *flags) as cluster:
         yield [int(url.rpartition(":")[2]) for url in cluster.redis_urls]
 
 

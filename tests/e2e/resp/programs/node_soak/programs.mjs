@@ -1,6 +1,9 @@
 // Usage: node programs.mjs NAME PORT. See test_programs.py.
 import { deepStrictEqual as equal, rejects } from "node:assert";
 import KeyvRedis from "@keyv/redis";
+import { createAdapter, createShardedAdapter } from "@socket.io/redis-adapter";
+import { createCache as createDedupe } from "async-cache-dedupe";
+import Bottleneck from "bottleneck";
 import { createCache } from "cache-manager";
 import { RedisStore as SessionStore } from "connect-redis";
 import { Redis } from "ioredis";
@@ -8,8 +11,11 @@ import Keyv from "keyv";
 import { RedisStore as LimitStore } from "rate-limit-redis";
 import { RateLimiterRedis } from "rate-limiter-flexible";
 import { createClient } from "redis";
+import Redlock from "redlock";
+import { Server } from "socket.io";
 
 const url = `redis://127.0.0.1:${process.argv[3]}`;
+const colocated = `${url}/15`;
 const values = [...Array(20).keys()];
 const keys = values.map((value) => `key${value}`);
 const entries = values.map((value) => ({ key: keys[value], value }));
@@ -69,6 +75,45 @@ const programs = {
     equal((await store.get("user")).totalHits, 2);
     await store.resetKey("user");
     equal((await store.increment("user")).totalHits, 1);
+  },
+
+  async bottleneck() {
+    const options = { id: "limiter", datastore: "ioredis", clientOptions: colocated, maxConcurrent: 2, reservoir: 50 };
+    const limiters = [new Bottleneck(options), new Bottleneck(options)];
+    equal(await Promise.all(values.map((value) => limiters[value % 2].schedule(async () => value))), values);
+    equal(await limiters[0].currentReservoir(), 30);
+  },
+
+  async redlock() {
+    const redlock = new Redlock([new Redis(colocated)], { retryCount: 0 });
+    const lock = await redlock.lock(["a", "b"], 3_600_000);
+    await rejects(redlock.lock("b", 3_600_000));
+    await lock.unlock();
+    await redlock.lock("b", 3_600_000);
+  },
+
+  async socket_io() {
+    for (const create of [createAdapter, createShardedAdapter]) {
+      const clients = await Promise.all([0, 1, 2, 3].map(() => createClient({ url }).connect()));
+      const [sender, receiver] = [0, 2].map((at) => new Server({ adapter: create(clients[at], clients[at + 1]) }));
+      while ((await sender.of("/").adapter.serverCount()) < 2);
+      const heard = [];
+      receiver.on("number", (value) => heard.push(value));
+      for (const value of values) sender.serverSideEmit("number", value);
+      await new Promise((resolve) => receiver.on("number", () => heard.length === values.length && resolve()));
+      equal(heard, values);
+    }
+  },
+
+  async async_cache_dedupe() {
+    const storage = { type: "redis", options: { client: new Redis(url), invalidation: true } };
+    const cache = createDedupe({ ttl: 3600, storage });
+    const key = "long".repeat(500);
+    let loads = 0;
+    cache.define("load", { references: () => ["user:1"] }, async () => ++loads);
+    equal([await cache.load(key), await cache.load(key)], [1, 1]);
+    await cache.invalidateAll("user:*");
+    equal(await cache.load(key), 2);
   },
 };
 

@@ -90,6 +90,42 @@ def django_redis():
     assert list(cache.iter_keys("*")) == ["other"]
 
 
+def django_cacheops(**options):
+    import django
+    from django.conf import settings
+    from django.db import connection
+
+    settings.configure(
+        INSTALLED_APPS=["cacheops", "django.contrib.contenttypes", "django.contrib.auth"],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+        CACHEOPS={"auth.*": {"ops": "all", "timeout": 3600, "lock": True}},
+        CACHEOPS_REDIS=f"{URL}/15",
+        **options,
+    )
+    django.setup()
+    from cacheops import invalidate_model
+    from django.contrib.auth.models import Group
+
+    def names():
+        return [Group.objects.get(id=group.id).name, *(each.name for each in Group.objects.all())]
+
+    with connection.schema_editor() as editor:
+        editor.create_model(Group)
+    group = Group.objects.create(name="first")
+    assert names() == ["first", "first"]
+    Group.objects.update(name="unnoticed")
+    assert names() == ["first", "first"]
+    invalidate_model(Group)
+    assert names() == ["unnoticed", "unnoticed"]
+    group.name = "saved"
+    group.save()
+    assert names() == ["saved", "saved"]
+
+
+def django_cacheops_inside_out():
+    django_cacheops(CACHEOPS_INSIDEOUT=True)
+
+
 def flask_caching():
     from flask import Flask
     from flask_caching import Cache

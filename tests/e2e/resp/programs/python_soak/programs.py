@@ -3,9 +3,14 @@
 import asyncio
 import os
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import redis
 
 PORT = int(sys.argv[2])
 URL = f"redis://127.0.0.1:{PORT}"
+COLOCATED = f"{URL}/15"
 MANY = {f"key{number}": number for number in range(1, 21)}
 
 
@@ -116,6 +121,95 @@ def celery(**settings):
 
 def celery_with_hash_tag():
     celery(result_backend_transport_options={"global_keyprefix": "{celery}"})
+
+
+def dramatiq():
+    from dramatiq import Worker, actor
+    from dramatiq.brokers.redis import RedisBroker
+    from dramatiq.results import Results
+    from dramatiq.results.backends import RedisBackend
+
+    broker, results = RedisBroker(url=COLOCATED), RedisBackend(url=COLOCATED)
+    broker.add_middleware(Results(backend=results))
+    double = actor(lambda number: 2 * number, actor_name="double", broker=broker, store_results=True)
+    Worker(broker).start()
+    messages = [double.send_with_options(args=[number], delay=number or None) for number in range(20)]
+    doubled = [message.get_result(backend=results, block=True, timeout=60_000) for message in messages]
+    assert doubled == list(range(0, 40, 2))
+    broker.join("default")
+
+
+def huey():
+    from huey import PriorityRedisHuey, RedisHuey
+
+    for queue in (RedisHuey("list", url=COLOCATED), PriorityRedisHuey("sorted", url=COLOCATED)):
+        double = queue.task(name="double")(lambda number: 2 * number)
+        consumer = queue.create_consumer(workers=2)
+        consumer.start()
+        results = [*map(double, range(19)), double.schedule((19,), delay=1)]
+        assert [result.get(blocking=True) for result in results] == list(range(0, 40, 2))
+        consumer.stop(graceful=True)
+
+
+def redbeat():
+    from celery import Celery
+    from celery.beat import Service
+    from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
+    from redbeat.schedulers import acquire_distributed_beat_lock
+
+    app, client = Celery(broker=COLOCATED), redis.from_url(COLOCATED)
+    app.conf.beat_schedule = {"often": {"task": "report", "schedule": 0.1}}
+    service = Service(app, scheduler_cls=RedBeatScheduler)
+    acquire_distributed_beat_lock(service)
+    while client.llen("celery") < 3:
+        service.scheduler.tick()
+        time.sleep(0.01)
+    assert RedBeatSchedulerEntry.from_key("redbeat:often", app=app).total_run_count >= 2
+    service.scheduler.close()
+    assert not client.exists("redbeat::lock")
+
+
+def redis_lock():
+    from redis_lock import Lock, reset_all
+
+    client = redis.from_url(COLOCATED, socket_timeout=None)
+
+    def increment(_):
+        with Lock(client, "lock", expire=60):
+            client.set("count", int(client.get("count") or 0) + 1)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(increment, range(20)))
+    assert client.get("count") == b"20"
+    assert Lock(client, "lock").acquire()
+    reset_all(client)
+    assert not Lock(client, "lock").locked()
+
+
+def throttled():
+    from throttled import RateLimiterType, Throttled, per_week
+    from throttled.store import RedisStore
+
+    for kind in RateLimiterType:
+        limiter = Throttled(using=kind.value, quota=per_week(2), store=RedisStore(server=COLOCATED))
+        assert [limiter.limit("user").limited for _ in range(3)] == [False, False, True]
+
+
+async def fastapi_cache():
+    from fastapi_cache import FastAPICache
+    from fastapi_cache.backends.redis import RedisBackend
+    from fastapi_cache.decorator import cache
+
+    FastAPICache.init(RedisBackend(redis.asyncio.from_url(COLOCATED)), prefix="site")
+    loads = iter(range(9))
+
+    @cache(expire=3600, namespace="pages")
+    async def load():
+        return next(loads)
+
+    assert [await load(), await load()] == [0, 0]
+    await FastAPICache.clear(namespace="pages")
+    assert await load() == 1
 
 
 if coroutine := globals()[sys.argv[1]]():
