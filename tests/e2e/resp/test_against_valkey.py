@@ -23,7 +23,7 @@ from tests.effort import SOAK
 SEQUENCES = 100 if SOAK else 4
 UNORDERED = b"hkeys hvals smembers sinter sunion sdiff keys".split()
 RANDOM = b"spop srandmember hrandfield zrandmember".split()
-WITHOUT_TEMPLATE = {"eval", "eval_ro", "dump", "restore", "memory", "time", "publish", "increx"}
+WITHOUT_TEMPLATE = {"eval", "eval_ro", "dump", "restore", "memory", "time", "publish", "spublish", "increx"}
 """Scripts wrap the other commands, and Valkey 9.1 lacks INCREX. The replies of the rest differ by design."""
 
 
