@@ -33,7 +33,7 @@ from cacheservice.frontends.resp.requests import Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
-from cacheservice.resp.table import COMMANDS, lookup
+from cacheservice.resp.table import COMMANDS
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher
@@ -195,8 +195,11 @@ class Connection(Client):
         local = find_local(args)
         if local is not None:
             return local.run(self, args)
-        lookup(args)  # An unknown command needs no task.
         return run_to_end(self, args)
+
+    def count_refusal(self, args: list[bytes], reply: Reply) -> None:
+        """Counts the reply to a command if it is an error that Redis would not have given."""
+        self.port.stats.refusals.check_reply(args, reply)
 
     def send_part(self, data: bytes) -> None:
         """Sends the next bytes of the reply to the command in progress."""
@@ -418,7 +421,7 @@ class Connection(Client):
         try:
             for row, reply in enumerate(replies):
                 if reply[0] == ord("-"):
-                    self.port.stats.refusals.check_reply([requests[row].name], Encoded(reply))
+                    self.count_refusal([requests[row].name], Encoded(reply))
             if any_unfinished(replies):
                 self._reply(finish_window(self, requests, replies))
             elif self.port.revise_misses is None or self.is_closed:
@@ -473,7 +476,7 @@ class Connection(Client):
         else:
             args, self._alone = self._alone, None
             if args is not None and self.account is not None and isinstance(reply, (Error, Encoded)):
-                self.port.stats.refusals.check_reply(args, reply)
+                self.count_refusal(args, reply)
             self._replies.append(encode(reply, self.version))
 
     def _on_command_done(self, reply: Deferred[object], _: object) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.errors import error_reply
@@ -15,8 +15,11 @@ from cacheservice.frontends.resp.execution import Session, run_command
 from cacheservice.frontends.resp.requests import Request
 from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
-from cacheservice.resp.slices import IN_PROGRESS, UNFINISHED, Remainder, split_progress
-from cacheservice.resp.table import lookup, names_in
+from cacheservice.resp.slices import IN_PROGRESS, UNFINISHED, Remainder, split_progress, with_progress
+from cacheservice.resp.table import COMMANDS, MAX_ARGUMENTS, lookup, names_in
+
+_ANY_LENGTH: Final = (b"hdel", b"sadd", b"srem", b"zrem")
+"""The commands that may exceed MAX_ARGUMENTS. Libraries empty the index of a tag with one of them."""
 
 
 class Receiver(Session, Protocol):
@@ -28,9 +31,19 @@ class Receiver(Session, Protocol):
 
     def abort(self) -> None: ...
 
+    def count_refusal(self, args: list[bytes], reply: Reply) -> None: ...
 
-async def run_to_end(connection: Receiver, args: list[bytes]) -> Reply:
+
+def run_to_end(connection: Receiver, args: list[bytes]) -> Reply:
     """Executes one command of the table. Returns or raises as a `Handler` does."""
+    if len(args) > MAX_ARGUMENTS and args[0].lower() in _ANY_LENGTH:
+        nothing_done = with_progress(encode(0, connection.version), 0, len(args) - 2)
+        return _Sender(connection, [nothing_done], [args]).send()
+    lookup(args)  # An unknown command needs no task.
+    return _run_and_finish(connection, args)
+
+
+async def _run_and_finish(connection: Receiver, args: list[bytes]) -> Reply:
     reply = await run_command(connection, args)
     if isinstance(reply, Encoded) and reply.data.startswith(UNFINISHED):
         return _Sender(connection, [reply.data], [args]).send()
@@ -72,8 +85,12 @@ class _Sender:
                 reply, args = self._parts.popleft()
                 if isinstance(reply, CopiedRows):
                     await self._send_rows(reply)
+                elif args:
+                    whole = await self._run_slices(args, reply)
+                    self._connection.count_refusal(args, Encoded(whole))
+                    self._send(whole, len(reply))
                 else:
-                    self._send(await self._run_slices(args, reply) if args else reply, len(reply))
+                    self._send(reply, len(reply))
         except BaseException:
             self._connection.abort()  # An error in the middle of a reply would be taken for an element.
             raise
@@ -101,7 +118,8 @@ class _Sender:
         connection, held = self._connection, self._held
         reply, done, total = split_progress(first)
         remainder, replies = Remainder(args, total), [reply]
-        only_reads, max_bytes = not names_in(args, lookup(args).writes), connection.gateway.max_message_bytes
+        only_reads = not names_in(args, COMMANDS[args[0].lower()].writes)
+        max_bytes = connection.gateway.max_message_bytes
         try:
             while (following := remainder.after(done)) is not None:
                 outcome = encode(await run_command(connection, following), connection.version)

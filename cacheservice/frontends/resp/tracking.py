@@ -23,7 +23,7 @@ from cacheservice.frontends.resp.registry import command
 from cacheservice.limits import MAX_BATCH
 from cacheservice.resp.database import DATABASES, name_of, sought_key
 from cacheservice.resp.protocol import OK, Error, Map, Push, Reply, Set
-from cacheservice.resp.table import SYNTAX, integer, lookup, names_in, shown
+from cacheservice.resp.table import MAX_ARGUMENTS, SYNTAX, integer, lookup, names_in, shown
 from cacheservice.resp.transaction import EXPIRY_ONLY, build
 from cacheservice.server.gateway import BudgetedTable, Caller, TransactionResult, resolve, text_bytes
 
@@ -115,7 +115,7 @@ class Tracking:
                 self.flush()
             return execute()
         commands = connection.multi.commands if name == b"exec" else [args]
-        if any(isinstance(each, QueuedSlices) for each in commands):
+        if any(isinstance(each, QueuedSlices) or len(each) > MAX_ARGUMENTS for each in commands):
             self.flush()
         if any(each[0].lower() in (b"select", b"client") for each in commands[:-1]):
             self.flush()  # They change which keys would have to be tracked.

@@ -167,7 +167,7 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
             encoded = encode(reply, connection.version)
             room -= len(encoded)
             replies.append(Encoded(encoded) if room >= 0 else _OMITTED)
-            connection.port.stats.refusals.check_reply(args, reply if room >= 0 else _OMITTED)
+            connection.count_refusal(args, reply if room >= 0 else _OMITTED)
     return finish_array(connection, replies)
 
 

@@ -1,4 +1,4 @@
-"""DEL and EXISTS of more keys than fit into a transaction, or into memory."""
+"""Commands with more keys or elements than fit into a transaction, or into memory."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import pytest
 
 from cacheservice.limits import MAX_BATCH
 from cacheservice.resp.protocol import SLICE_KEYS, Parser, encode
-from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from cacheservice.resp.table import MAX_ARGUMENTS
+from tests.unit.frontends.resp.clients import Command, RedisClient, RedisCluster, redis_cluster
 
 
 def names(prefix: str = "", count: int = MAX_BATCH + 1) -> list[str]:
@@ -86,3 +87,12 @@ async def test_a_tracking_client_drops_its_copies(cluster: RedisCluster) -> None
     redis = await cluster.connect()
     await redis.pipeline("HELLO 3", "CLIENT TRACKING ON")
     assert [await redis(["DEL", *names()]), await redis.receive()] == [0, [b"invalidate", None]]
+    hdel: Command = ["HDEL", "h", *names(count=MAX_ARGUMENTS)]
+    assert [await redis(hdel), await redis.receive()] == [0, [b"invalidate", None]]
+
+
+async def test_hdel_takes_more_fields_than_other_commands(cluster: RedisCluster, redis: RedisClient) -> None:
+    fields = names(count=MAX_ARGUMENTS)
+    await redis(["HSET", "h", fields[0], "v", fields[1_000], "v", fields[-1], "v", "kept", "v"])
+    assert await redis.pipeline(["HDEL", "h", *fields], "HKEYS h") == [3, [b"kept"]]
+    assert all(server._redis.clients.budget.used == 0 for server in cluster.servers.values())

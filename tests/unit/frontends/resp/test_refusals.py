@@ -50,6 +50,13 @@ async def test_refusals_count_once_on_every_path_and_whichever_node_refuses() ->
         }
 
 
+async def test_a_refusal_counts_in_a_later_slice(cluster: RedisCluster, redis: RedisClient) -> None:
+    members = [f"{number:40}" for number in range(2_000)]
+    await redis(["SADD", "a", *members])
+    assert "at most" in await redis(["SADD", "a", *members, "m" * 4_000])
+    assert refused(cluster) == {"sadd key_size": 1}
+
+
 async def test_refusals_in_scripts_count_even_if_they_are_swallowed() -> None:
     pytest.importorskip("lupa")
     async with redis_cluster(2, redis_scripts=True, max_value_bytes=1_000) as cluster:
