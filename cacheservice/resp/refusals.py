@@ -52,7 +52,7 @@ _REASONS: Final = [
     (
         "collection_size",
         re.compile(r"at once, more than|too large for DUMP"),
-        "work on the collection in parts",
+        "use fewer elements in each command",
     ),
     ("memory", re.compile(r"^OOM|does not fit in a store"), "raise max_memory, or the namespace's share"),
     ("regions", re.compile(r'regions = "local"'), 'set regions = "local" for the namespace'),
@@ -61,11 +61,10 @@ _REASONS: Final = [
 """Each reason, the errors that have it, and the remedy. The first match applies, or else "limit"."""
 
 _MISSING_COMMANDS: Final = frozenset(
-    """acl bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin debug delex
-    digest fcall fcall_ro function geoadd geodist geohash geopos georadius georadiusbymember geosearch
-    geosearchstore lastsave lcs migrate monitor move object pfadd pfcount pfmerge psync replconf replicaof
-    save shutdown slaveof sort sort_ro spublish ssubscribe sunsubscribe swapdb sync wait waitaof xack xadd
-    xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim
+    """acl bgrewriteaof bgsave debug delex digest fcall fcall_ro function geoadd geodist geohash geopos
+    georadius georadiusbymember geosearch geosearchstore lastsave lcs migrate monitor move object pfadd
+    pfcount pfmerge psync replconf replicaof save shutdown slaveof sort sort_ro swapdb sync wait waitaof xack
+    xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim
     client|kill client|no-evict client|no-touch client|pause client|reply client|unblock client|unpause
     command|getkeys config|resetstat config|rewrite config|set memory|doctor memory|purge memory|stats
     pubsub|shardchannels pubsub|shardnumsub script|debug slowlog|reset""".split()  # noqa: SIM905
