@@ -60,6 +60,30 @@ _EXCLUSIVE: Final = -1
 """In place of a kind: the request shares its keys with no other."""
 
 
+class Order:
+    """Keeps a window's requests on colocated keys in order, as one Redis does.
+
+    That holds if they only read, have only one key, or are writes of one kind with a different key each,
+    which travel in one batch. Any other request waits for the next window.
+    """
+
+    def __init__(self, first: Request) -> None:
+        self._kind = first.kind
+        self._keys = set(first.keys)
+        self._are_reads = first.kind in (GET, READ)
+        self._has_one_key = len(first.keys) == 1
+        self._is_one_batch = self._has_one_key
+
+    def add(self, request: Request) -> bool:
+        """Returns False if the request could overtake an earlier one. No other must be added then."""
+        is_single, is_new = len(request.keys) == 1, request.keys[0] not in self._keys
+        self._are_reads = self._are_reads and request.kind in (GET, READ)
+        self._has_one_key = self._has_one_key and is_single and not is_new
+        self._is_one_batch = self._is_one_batch and is_single and is_new and request.kind == self._kind
+        self._keys.add(request.keys[0])
+        return self._are_reads or self._has_one_key or self._is_one_batch
+
+
 class Window:
     """The requests that one connection has in flight, in the order of their replies.
 

@@ -19,6 +19,7 @@ from cacheservice.frontends.resp.batches import (
     INITIAL_TRANSACTIONS,
     TURN_SECONDS,
     Batcher,
+    Order,
     Window,
 )
 from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
@@ -350,6 +351,8 @@ class Connection(Client):
     def _fill_window(self) -> Window | None:
         """Takes the next commands that can run together. Leaves the one after them in `_next`."""
         window: Window | None = None
+        order: Order | None = None
+        colocation = self.gateway.colocation
         while True:
             args = self._next = self._next or self._parse(window is None)
             if (
@@ -370,10 +373,15 @@ class Connection(Client):
                     self.version,
                     self.database,
                     self.port.max_value_bytes,
-                    self.gateway.colocation,
+                    colocation,
                 )
             except Exception:
                 return window  # Run alone, the command is split across hash tags, or gets its error reply.
+            if colocation.names and colocation.namespace_of(request.keys[0]):
+                if order is None:
+                    order = Order(request)
+                elif not order.add(request):
+                    return window
             request.name = name
             window = window or Window(
                 self.caller,

@@ -8,7 +8,7 @@ from typing import Final
 
 from cacheservice.node.collections.large import Delta
 
-MAX_BACKLOG_BYTES = 16 << 20
+MAX_BACKLOG_BYTES = 8 << 20
 DELTA_BYTES: Final = 350
 """Approximate memory of a delta in the backlog, without its splices."""
 
