@@ -256,7 +256,17 @@ class Primary:
         disk = self._shard.disk
         if not disk.has_journal:
             return acks
-        return disk.when_durable([change.key for change in changes], acks, timeout_ms, _with_disk_errors)
+        keys = [change.key for change in changes]
+        return disk.when_durable(keys, acks, timeout_ms, partial(self._with_disk_errors, budget, keys))
+
+    def _with_disk_errors(
+        self, budget: RequestBudget, keys: list[str], acks: Acks, errors: dict[int, NotOnDisk]
+    ) -> Acks:
+        """A forwarded write has only the time of one attempt. If the disk is merely late, it gets another."""
+        may_retry = budget.hops_left < MAX_HOPS and not self._shard.disk.refuses(keys)
+        for row, error in errors.items():
+            acks[row] = NotReady(error.message) if may_retry else error
+        return acks
 
     def get_many(
         self,
@@ -463,12 +473,6 @@ class Primary:
         if operation.lease and found.outcome is GetOutcome.MISS:
             raise refusal
         return found
-
-
-def _with_disk_errors(acks: Acks, errors: dict[int, NotOnDisk]) -> Acks:
-    for row, error in errors.items():
-        acks[row] = error
-    return acks
 
 
 def _outcome_unknown(ack: CacheServiceError) -> OutcomeUnknown:

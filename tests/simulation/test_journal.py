@@ -16,6 +16,7 @@ from cacheservice.node.shard.namespaces import Guarantee, JournalMode, Namespace
 from cacheservice.server.status import facts_of
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
+from tests.simulation.test_blocking_pops import call
 from tests.simulation.test_snapshots import read
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode, World
@@ -353,6 +354,30 @@ def test_neither_a_write_nor_a_handoff_completes_without_a_disk_that_hangs() -> 
             assert not joining.node.is_balanced
             world.disks.hung.clear()
             await world.until_whole(30)
+        finally:
+            world.stop()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["primary", "replica"])
+def test_a_forwarded_pop_waits_for_a_disk_that_stalls_for_longer_than_one_attempt(role: int) -> None:
+    """An error would lose the element, and end a Celery worker."""
+
+    async def scenario() -> None:
+        world = World(0, 3, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
+        try:
+            await world.until_whole(30)
+            owners = world.nodes["n1"].ring.owners("jobs", 3)
+            other = world.nodes[owners[2]]
+            await call(other, "RPUSH jobs a b")
+            world.disks.hung = {owners[role]}
+            popped = other.spawn(call(other, "LPOP jobs"))
+            await asyncio.sleep(1.3)
+            assert not popped.done()
+            world.disks.hung.clear()
+            assert await popped == b"$1\r\na\r\n"
+            assert await call(other, "LLEN jobs") == b":1\r\n"
         finally:
             world.stop()
 
