@@ -63,6 +63,7 @@ nav:
           - guides/testing.md
           - Command line: guides/command-line.md
           - guides/redis-protocol.md
+          - guides/replacing-redis.md
           - guides/redis.md
       - Frameworks:
           - guides/django.md

@@ -53,6 +53,7 @@ _NOT_HERE = {
     "systemctl": "systemd",
 }
 """Programs that samples may call and tests must not, with what they need."""
+_READY = re.compile(r" ready node=|nodes? ready, |median latency\n +1 |celery@\S+ ready")
 _VARYING = re.compile(r"(?<![\d.,])(?:\d{5,}|\d+\.\d+)(?![\d%]|[.,]\d)")
 """Versions, process ids, seconds and the like: other numbers each time."""
 
@@ -127,7 +128,7 @@ class Reader:
 
     It changes only time limits and addresses: ports from 7700 on are free ones, and 10.0.0.1 is 127.0.0.1.
     Large numbers that a command prints, such as versions and process ids, take the place of the
-    document's in later commands. `launchers` is the folder of a fork server.
+    document's in later commands. `launchers` is the folder with `python`, usually that of a fork server.
     """
 
     def __init__(self, folder: Path, first_port: int, launchers: Path) -> None:
@@ -208,10 +209,7 @@ class Reader:
 
             def is_ready(process: subprocess.Popen[bytes] = process, log: Path = log) -> bool:
                 assert process.poll() is None, f"{block} ended:\n{log.read_text()}"
-                return (
-                    re.search(r" ready node=|nodes? ready, |median latency\n +1 ", log.read_text())
-                    is not None
-                )
+                return _READY.search(log.read_text()) is not None
 
             wait_until(is_ready, f"{block} is ready")
             if output:

@@ -41,6 +41,8 @@ each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 
 
 def samples(page: Path) -> list[Block]:
+    if page.name == "replacing-redis.md":
+        return []  # resp/test_programs.py runs them, with Celery, Channels and a Redis.
     return [block for block in BLOCKS[page] if (block.language in RUN or block.file) and not block.not_run]
 
 

@@ -14,7 +14,8 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from functools import cache
 from itertools import cycle
 from pathlib import Path
@@ -23,9 +24,12 @@ import httpx
 import pytest
 import redis
 
+from tests.documents import ROOT, Block, Reader, blocks_of
 from tests.e2e.contrib.test_django_suite import download_tests, uv
 from tests.e2e.go_program import BUILD_SECONDS, GO_SETTINGS, run
+from tests.e2e.importers.servers import RedisProcess
 from tests.e2e.processes import patient_cluster
+from tests.e2e.resp.balancer import balancer as threaded_balancer
 from tests.e2e.test_other_clients import program
 from tests.effort import SOAK
 from tests.programs import installed
@@ -33,7 +37,8 @@ from tests.programs import installed
 IN_CI = {
     "python": "redis_py redis_py_pipeline redis_py_lock redis_py_cache django_cache django_redis"
     " django_cacheops django_cacheops_inside_out"
-    " flask_caching flask_session flask_limiter limits",
+    " flask_caching flask_session flask_limiter limits celery_worker channels_redis"
+    " channels_redis_pubsub",
     "node": "ioredis node_redis",
     "java": "jedis",
     "go": "go_redis rueidis rueidis_cache rueidisaside redis_rate redsync",
@@ -201,6 +206,58 @@ async def test_djangos_own_tests_of_its_redis_cache(
     assert {error.partition(",")[0] for error in balancer.errors} == provoked
     assert f"Ran {132 if SOAK else 130} tests" in output, output
     assert "OK (skipped=3)" in output  # Those of culling, as with Redis.
+
+
+BEFORE_THE_MOVE = """
+from django.contrib.sessions.backends.cache import SessionStore
+from tasks import cache, set_price
+
+session = SessionStore()
+session["user"] = "Ada"
+session.save()
+cache.set("ids", (session.session_key, set_price.delay("cup", 5).id), 3600)
+"""
+AFTER_THE_MOVE = """
+import time
+from django.contrib.sessions.backends.cache import SessionStore
+from tasks import app, cache
+
+session_key, job = cache.get("ids")
+assert SessionStore(session_key)["user"] == "Ada"
+while not app.AsyncResult(job).ready():
+    time.sleep(0.01)
+assert cache.get("price:cup") == 5
+"""
+
+
+def test_the_guide_to_replacing_redis(command_of: Callable[[str], list[str]], tmp_path: Path) -> None:
+    """The site first runs on Valkey, where it leaves a cached value, a session and a waiting job."""
+    settings, imports, *steps = blocks_of(ROOT / "docs/guides/replacing-redis.md")
+    config, site = tmp_path / "node.toml", tmp_path / "site"
+    config.write_text(settings.code)
+    site.mkdir()
+    flags = ("--config", str(config), "--data-dir", str(tmp_path / "data"), "--redis-listen", "127.0.0.1:0")
+    with ExitStack() as stack:
+        cluster = stack.enter_context(patient_cluster(tmp_path, 3, *flags))
+        new_url = stack.enter_context(threaded_balancer(cluster.redis_urls))
+        valkey = RedisProcess(tmp_path, "valkey-server")
+        stack.callback(valkey.stop)
+        port = int(cluster.addresses[0].rpartition(":")[2])
+        reader = stack.enter_context(closing(Reader(site, port, Path(command_of("python")[0]).parent)))
+
+        def follow(block: Block, url: str) -> None:
+            reader.run(replace(block, code=re.sub(r"redis://\w+:6379", url, block.code)))
+
+        for block in steps:
+            if block.file:
+                follow(replace(block, code=block.code.replace("/15", "/0")), valkey.url)
+        reader.run(Block("before the move", 0, "python", "", BEFORE_THE_MOVE))
+        follow(imports, valkey.url)
+        valkey.stop()
+        for block in steps:
+            follow(block, new_url)
+        reader.run(Block("after the move", 0, "python", "", AFTER_THE_MOVE))
+        assert [refusal for node in cluster.nodes for refusal in node.stats().redis_refusals] == []
 
 
 @pytest.mark.parametrize("option", ["--scan", "--bigkeys", "--memkeys"])

@@ -1,11 +1,14 @@
 """Usage: python programs.py NAME PORT. See test_programs.py."""
 
+import asyncio
 import sys
 import time
+from multiprocessing import get_context
 
 import redis
 
 URL = f"redis://127.0.0.1:{sys.argv[2]}"
+COLOCATED = f"{URL}/15"
 MANY = {f"key{number}": number for number in range(20)}
 
 
@@ -182,6 +185,79 @@ def limits():
         assert limiter.get_window_stats(limit, "user").remaining == 0
         limiter.clear(limit, "user")
         assert limiter.get_window_stats(limit, "user").remaining == 2
+
+
+def celery_worker():
+    from celery import Celery, chord
+
+    app = Celery(broker=COLOCATED, backend=COLOCATED)
+    app.conf.task_acks_late = True
+
+    @app.task
+    def total(numbers):
+        return sum(numbers)
+
+    def outcome(result):
+        """Polls first, because Celery does not wait for its subscription to the result."""
+        while not result.ready():
+            time.sleep(0.01)
+        return result.get(propagate=False)
+
+    worker = get_context("fork").Process(target=app.worker_main, args=(["worker", "--concurrency=2"],))
+    worker.start()
+    try:
+        delayed = total.apply_async([[1, 2]], countdown=1)
+        assert outcome(total.apply_async([[3, 4]], priority=9)) == 7
+        assert outcome(chord(total.s([number, 1]) for number in range(20))(total.s())) == 210
+        assert isinstance(outcome(total.delay(None)), TypeError)
+        assert outcome(delayed) == 3
+        delayed.forget()
+        assert app.AsyncResult(delayed.id).state == "PENDING"
+        while not app.control.ping(limit=1):
+            pass
+        while app.backend.client.exists("celery", "unacked", "unacked_index"):
+            time.sleep(0.01)
+    finally:
+        worker.terminate()
+        worker.join()
+    assert worker.exitcode == 0
+
+
+def channels_redis():
+    from channels_redis.core import RedisChannelLayer
+
+    asyncio.run(channel_layers(RedisChannelLayer))
+    assert redis.from_url(COLOCATED).dbsize() == 0
+
+
+def channels_redis_pubsub():
+    from channels_redis.pubsub import RedisPubSubChannelLayer
+
+    asyncio.run(channel_layers(RedisPubSubChannelLayer))
+
+
+async def channel_layers(layer_class):
+    sender, *layers = (layer_class(hosts=[f"{COLOCATED}?socket_timeout=60"]) for _ in range(3))
+    members = [(layer, await layer.new_channel()) for layer in layers]
+
+    async def receive(layer, channel):
+        while (message := await layer.receive(channel))["type"] == "hello":
+            pass
+        return message["number"]
+
+    for layer, channel in members:
+        await layer.group_add("room", channel)
+        greeted = asyncio.create_task(layer.receive(channel))
+        while not greeted.done():  # The pub/sub layer does not wait for its subscriptions.
+            await sender.group_send("room", {"type": "hello"})
+            await asyncio.wait([greeted], timeout=1)
+    for number in range(10):
+        await sender.group_send("room", {"type": "chat", "number": number})
+    for layer, channel in members:
+        await sender.send(channel, {"type": "chat", "number": 10})
+        assert [await receive(layer, channel) for _ in range(11)] == list(range(11))
+    for layer in (*layers, sender):
+        await layer.flush()
 
 
 globals()[sys.argv[1]]()
