@@ -526,6 +526,8 @@ UNRESOLVED: Final = 3
 """Kind of change, only within a replica: stands for a large collection whose base is missing."""
 NO_BASE: Final = 2
 """Takes the place of a version in a node's response if it lacks the base of a large collection's change."""
+NOT_APPLIED: Final = 3
+"""Like NO_BASE, for the other changes of that one's group."""
 
 
 @mypyc_attr(acyclic=True)  # Thousands wait during a handoff, and the garbage collector need not see them.

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Final
 
 from cacheservice.node.collections.large import Large, Summary, decode_deltas, encode_deltas, follow, large_in
 from cacheservice.node.collections.parts import parts_of
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.rows import SnapshotRow
+from cacheservice.store import version_of
+from cacheservice.store.entry import dead_at
 
 PART_BYTES = 256 * 1024
+MAX_STAGED: Final = 4
+"""Number of unfinished copies that are kept for a key. The others were given up."""
 
 
 def part_rows(key: str, large: Large) -> Iterator[SnapshotRow]:
@@ -25,27 +30,34 @@ class Assembly:
     The store cannot serve for that: a collection may have expired since, before a later write extended it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_journaled: Callable[[str], bool]) -> None:
         self.broken: set[str] = set()
         """The keys whose latest entry lacks its base."""
-        self._staged: dict[str, Large] = {}
-        self._latest: dict[str, tuple[int, Large]] = {}
-        """The version and contents of each key."""
+        self._is_journaled = is_journaled
+        self._staged: dict[str, dict[int, Large]] = {}
+        """By key and revision, what the parts have built; the latest last."""
+        self._latest: dict[str, bytes] = {}
+        """The entries of journaled keys, with their contents."""
+
+    def of_parts(self) -> Assembly:
+        """Returns an assembly for the rest of a snapshot, which no deltas will follow."""
+        rest = Assembly(lambda _: False)
+        rest._staged = {key: staged for key, staged in self._staged.items() if not self._is_journaled(key)}
+        return rest
 
     def add_parts(self, rows: list[SnapshotRow]) -> None:
         for key, part in rows:
-            deltas = decode_deltas(part)
-            staged = self._staged.get(key) if deltas[0].base else Large(0)
+            deltas, by_revision = decode_deltas(part), self._staged.setdefault(key, {})
+            staged = by_revision.pop(deltas[0].base, None) if deltas[0].base else Large(0)
             if staged is not None:
-                self._staged[key] = follow(staged, deltas).committed()
+                staged = follow(staged, deltas).committed()
+                by_revision[staged.revision] = staged
+            if len(by_revision) > MAX_STAGED:
+                del by_revision[next(iter(by_revision))]
 
     def forget(self, key: str) -> None:
         self._latest.pop(key, None)
         self.broken.discard(key)
-
-    def forget_entries(self) -> None:
-        """Keeps only the parts whose entries are still to come. Call it when no deltas will follow."""
-        self._latest.clear()
 
     def complete(self, changes: list[Change], unresolved: list[Change]) -> list[Change]:
         """Gives large collections their contents. Moves those whose base is missing to `unresolved`."""
@@ -60,21 +72,25 @@ class Assembly:
             completed.append(change)
             if self.broken or self._latest:
                 latest = self._latest.get(key)
-                if latest is None or latest[0] <= change.version:
+                if latest is None or version_of(latest) <= change.version:
                     self.forget(key)
         return completed
 
     def _with_contents(self, change: Change, summary: Summary) -> Change | None:
-        key, latest = change.key, self._latest.get(change.key)
-        staged = self._staged.get(key)
-        for base in [None if latest is None else latest[1], staged, Large(0)]:
+        key, staged = change.key, self._staged.get(change.key, {})
+        for base in [large_in(self._latest.get(key, b"")), *staged.values(), Large(0)]:
             entry = None if base is None else summary.entry_from(base)
             large = None if entry is None else large_in(entry)
             if entry is not None and large is not None:
-                if base is staged:
-                    del self._staged[key]
-                large = large.committed()
-                self._latest[key] = change.version, large
+                staged.pop(large.base, None)
+                if not staged:
+                    self._staged.pop(key, None)
+                if self._is_journaled(key):
+                    self._latest[key] = large.committed().attached_to(entry)
                 self.broken.discard(key)
-                return change.with_entry(large.attached_to(entry))
+                return change.with_entry(entry)
         return None
+
+    def forget_dead(self, before: int) -> None:
+        """Forgets the collections that expired before a time that the journal has reached."""
+        self._latest = {key: entry for key, entry in self._latest.items() if dead_at(entry) >= before}

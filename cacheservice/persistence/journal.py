@@ -115,9 +115,7 @@ class JournalFlusher:
         Raises OSError.
         """
         async with self._lock:
-            self._journal.forget_parts()
             await self._open(snapshot if number_of(snapshot.path) > self._number else None)
-            self._journal.forget_parts()
             self._stats.size = 0
             self._has_failed_since_snapshot_began = self._retry_at > 0
         if self._retry_at:

@@ -56,7 +56,7 @@ from cacheservice.persistence.blocks import (
     restored_changes,
     without_expired,
 )
-from cacheservice.store import source_version_of, tags_of
+from cacheservice.store import created_at, source_version_of, tags_of
 
 _log = logging.getLogger(__name__)
 
@@ -69,6 +69,8 @@ BACKGROUND_STEP_ROWS = 128
 """Number of entries that a background restore stores per event loop iteration, in about a millisecond."""
 MAX_BACKGROUND_MS = TOMBSTONE_MS // 2
 """Time limit of a background restore, so that the handoff can run before tombstones expire."""
+SWEEP_MS = 30_000
+"""Time in a journal for which a replay keeps an expired large collection, which a write may have extended."""
 TRAINING_SECONDS = 0.1
 """Pause of a restore while the first compression dictionary is trained; usually enough to finish it."""
 
@@ -196,7 +198,7 @@ async def restore(
     shift, following = taken.shift_to(clock), aiter(blocks)
     until = min(taken.wall_ms, clock.wall_ms()) << LOGICAL_BITS
     unread, left_out = None, left_out or SkippedEntries()
-    evictions, assembly = _evictions(node), Assembly()
+    evictions, assembly = _evictions(node), Assembly(lambda key: bool(namespaces.of(key).journal))
     # Strict entries are all restored, even if their share has been reduced since they were written.
     strict = [part for part in node.shard.store.parts.values() if not part.evicts]
     for part in strict:
@@ -209,9 +211,8 @@ async def restore(
         )
         left_out.add(NO_ROOM, _evictions(node) - evictions)
         left_out.add(INCOMPLETE_COLLECTION, len(assembly.broken))
-        assembly.forget_entries()
         if first is not None:
-            unread = RemainingBlocks(first, following, shift, has_replayed, assembly)
+            unread = RemainingBlocks(first, following, shift, has_replayed, assembly.of_parts())
     finally:
         for part in strict:
             part.limit = part.max_bytes
@@ -269,7 +270,7 @@ async def _replay(
 
     Expired entries are replayed too, because each may replace an older entry with a longer time to live.
     """
-    has_any = False
+    has_any, swept_at = False, -inf
     async for taken, block in journal:
         if block.kind == RANGE_TOMBSTONES:
             continue
@@ -290,6 +291,13 @@ async def _replay(
             else:
                 _note_tags(node, changes)
                 changes = _with_contents(node.shard, assembly, changes, clock.now_ms())
+                # Strict entries may have been given later times than the others.
+                packed = (
+                    changes[-1].packed if changes and not namespaces.of(changes[-1].key).is_strict else None
+                )
+                if packed is not None and created_at(packed) > swept_at + SWEEP_MS:
+                    swept_at = created_at(packed)
+                    assembly.forget_dead(created_at(packed) - SWEEP_MS)
                 changes = replay_expired(node.shard, changes, clock.now_ms())
                 left_out.add_refused(node.shard, changes, merging.merge_many(node.shard, changes))
     return has_any
@@ -397,7 +405,6 @@ class BackgroundRestore:
                 self._unread.assembly.add_parts(rows)
                 continue
             changes = self._unread.assembly.complete(changes_from(block.kind, rows, self._unread.shift), [])
-            self._unread.assembly.forget_entries()
             changes = without_expired(changes, self._clock.now_ms())
             store = self._node.shard.store
             before = len(store)

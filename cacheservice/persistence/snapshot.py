@@ -22,10 +22,12 @@ from cacheservice.node.cluster.configuration import Configuration, Vote
 from cacheservice.node.node import Node
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
+from cacheservice.persistence.assembly import part_rows
 from cacheservice.persistence.blocks import (
     JOURNALED,
     LEVELS,
     OLDER,
+    PARTS,
     RANGE_TOMBSTONES,
     TOMBSTONES,
     BlockBuilder,
@@ -478,6 +480,10 @@ async def capture(
     since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS
     namespaces = shard.namespaces
     has_journal = bool(namespaces.strictest_journal())
+    # The journal that continues this snapshot may complete these.
+    for key, staged in shard.staging.everything():
+        for row in part_rows(key, staged) if namespaces.of(key).journal else ():
+            yield SnapshotBlock(PARTS, JOURNALED, [row])
     for store, level, keys in _keys_by_level(shard):
         alive = held_rows(store, shard.compression, keys, clock.now_ms())
         if dictionaries is not None and shard.compression.is_on:

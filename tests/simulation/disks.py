@@ -164,7 +164,6 @@ class Disks:
         journals, reading = self.journals.get(node.node_id, []), self._clocks[node.node_id].at(taken)
         if node.shard.disk.journal is not None:
             journals.append(SavedJournal(taken, reading))
-            node.shard.disk.journal.forget_parts()
         begun, gap = len(journals), self._gaps.get(node.node_id)
         blocks = []
         dictionaries: dict[str, Dictionary] = {}

@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.collections.sorted_sets import PackedSortedSet
 from cacheservice.node.collections.tree import rows_between
-from cacheservice.node.operations import Change, Set, Touch, TransactionResult, bytes_in
+from cacheservice.node.operations import Change, Set, Touch, TransactionResult, Upload, bytes_in
 from cacheservice.node.shard import large
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.tasks import resolve
 from cacheservice.persistence.blocks import PARTS
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
@@ -20,6 +22,7 @@ from tests.simulation.test_snapshots import crash_all, snapshot_all, start_all, 
 from tests.simulation.virtual_time import now, run
 from tests.simulation.workload import transaction
 from tests.simulation.world import SimNode, World
+from tests.unit.node.collections.edits import made
 from tests.unit.node.collections.tiny import tiny_sizes
 
 KEY = "{board}"
@@ -71,7 +74,8 @@ async def redis(world: World, *commands: str, via: str = "") -> bytes:
 
 
 async def fill(world: World, members: int = MEMBERS, key: str = KEY) -> None:
-    await redis(world, f"ZADD {key} " + " ".join(f"{number} player-{number}" for number in range(members)))
+    scores = " ".join(f"{number} player-{number}" for number in range(members))
+    await redis(world, f"ZADD {key} {scores}", f"ZCARD {key}")  # Alone, a long command would run in slices.
 
 
 def holders(world: World, key: str = KEY) -> list[SimNode]:
@@ -343,9 +347,100 @@ def test_a_write_beyond_the_memory_is_refused_and_evicts_nothing() -> None:
         await execute(world, Set("other", b"value"))
         await fill(world, 3_000)
         more = " ".join(f"{number} other-{number}" for number in range(3_000))
-        result = await execute(world, transaction(f"ZADD {KEY} {more}"))
+        result = await execute(world, transaction(f"ZADD {KEY} {more}", f"ZCARD {KEY}"))
         assert result.response[0].startswith(b"-OOM")
         assert await redis(world, f"ZCARD {KEY}") == b":3000"
         assert not any(each.node.shard.part(KEY).stats.evictions for each in world.nodes.values())
 
     simulate(story, max_bytes=220_000)
+
+
+async def as_one_batch(world: World, *operations: Any) -> None:
+    results = await resolve(holders(world)[0].node.coordinator.execute(operations, 5_000))
+    assert not any(isinstance(result, CacheServiceError) for result in results), results
+
+
+def count_messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Returns a list that gets the receiver of each further message to a replica."""
+    receivers: list[str] = []
+    replicate = SimNode.replicate
+
+    def noting(node: SimNode, to: str, changes: Sequence[Change], **options: int) -> Any:
+        receivers.append(to)
+        return replicate(node, to, changes, **options)
+
+    monkeypatch.setattr(SimNode, "replicate", noting)
+    return receivers
+
+
+@pytest.mark.usefixtures("tiny")
+def test_a_rename_in_one_batch_with_a_write_reaches_the_replica() -> None:
+    async def story(world: World) -> None:
+        await fill(world, key=f"{KEY}:new")
+        await as_one_batch(
+            world, transaction(f"ZADD {KEY}:new 1 late"), transaction(f"RENAME {KEY}:new {KEY}")
+        )
+        assert_equal_copies(world)
+
+    simulate(story)
+
+
+@pytest.mark.usefixtures("tiny")
+def test_an_upload_that_meets_writes_and_a_snapshot_is_in_the_files() -> None:
+    def step(number: int, *, is_last: bool = False) -> Set:
+        piece = made(PackedSortedSet().add({b"%d-%d" % (number, each): 1.0 for each in range(50)})[0])
+        write = Set(KEY, b"" if is_last else piece, collection=True)
+        write.upload = Upload(b"x" * 16, number, is_last, 0)
+        return write
+
+    async def story(world: World) -> None:
+        await fill(world)
+        await as_one_batch(world, transaction(f"ZADD {KEY} 1 late"), step(0))
+        await snapshot_all(world)
+        await as_one_batch(world, step(1))
+        await as_one_batch(world, step(2, is_last=True), transaction(f"ZADD {KEY} 1 later"))
+        assert [kind for kind, _ in world.disks.journals["n1"][-1].blocks].count(PARTS) == 1
+        await start_all(world, crash_all(world), pause=1)
+        assert await redis(world, f"ZCARD {KEY}") == b":101"
+
+    simulate(story, 1, JOURNALED)
+
+
+@pytest.mark.usefixtures("tiny")
+@pytest.mark.parametrize("policy", [JOURNALED, STRICT], ids=["copied", "refused"])
+def test_a_transaction_waits_quietly_for_the_copy_of_one_key(
+    policy: NamespacePolicy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(world: World) -> None:
+        await fill(world)
+        await fill(world, 30, f"{KEY}:other")
+        primary, replica, *_ = holders(world)
+        store = replica.node.shard.part(KEY)
+        store.drop(KEY)
+        store.limit = 20_000 if policy is STRICT else store.limit
+        messages = count_messages(monkeypatch)
+        both = transaction(f"ZADD {KEY} 1 late", f"ZADD {KEY}:other 1 late")
+        result = await execute(world, both, via=primary.node_id)
+        assert "has no room" in result.message if policy is STRICT else isinstance(result, TransactionResult)
+        assert len(messages) < 15
+
+    simulate(story, 3, policy)
+
+
+@pytest.mark.slow
+def test_a_drain_evicts_no_journaled_entries_for_it() -> None:
+    async def story(world: World) -> None:
+        await fill(world, 3_000)
+        leaving = holders(world)[0]
+        [third] = [each for each in world.nodes.values() if each not in holders(world)]
+        for number in range(400):
+            if leaving not in holders(world, f"key{number}"):
+                await execute(world, Set(f"key{number}", bytes(1_000)))
+        store = third.node.shard.part(KEY)
+        store.limit = store.max_bytes = store.bytes + 100_000
+        draining = asyncio.create_task(world.drain(leaving))
+        await asyncio.sleep(4)
+        draining.cancel()
+        assert store.stats.evictions == 0
+
+    simulate(story, 3, JOURNALED)

@@ -44,6 +44,7 @@ ORDER: Final = 1
 """The tree of a sorted set's members by score, or of a hash's expiring fields by time."""
 MAX_UNDONE_ROWS: Final = 1_000
 """A delta that removes more rows from a tree, or has more splices, cannot be undone."""
+MAX_UNDONE_BYTES: Final = 256 * 1024
 
 _SUMMARY: Final = Struct("=QIH")
 _DELTA: Final = Struct("=QQI")
@@ -170,13 +171,18 @@ def large_in(packed: bytes) -> Large | None:
 
 def _inverse(tree: Node, splices: list[Splice]) -> list[Splice] | None:
     undo: list[Splice] = []
-    shift = removed = 0
+    shift = removed = size = 0
     for start, stop, rows in splices:
         removed += stop - start
         if max(removed, len(splices)) > MAX_UNDONE_ROWS:
             return None
-        added = count_rows(rows)
-        undo.append((start + shift, start + shift + added, rows_between(tree, start, stop)))
+        if stop - start > 1 and offset_of(tree, stop) - offset_of(tree, start) > MAX_UNDONE_BYTES:
+            return None
+        added, old = count_rows(rows), rows_between(tree, start, stop)
+        size += len(old)
+        if size > MAX_UNDONE_BYTES:
+            return None
+        undo.append((start + shift, start + shift + added, old))
         shift += added - stop + start
     return undo
 

@@ -1,8 +1,9 @@
 """Gives another node the base that it lacks for a large collection: the missed deltas, or a copy in parts.
 
 The parts are staged there, and an ordinary change then makes them an entry. While they are on their way, the
-replica is told that the key is absent, so writes need not wait. Only a replica that is in sync for a
-journaled or strict key must have every write. See docs/design/collections.md.
+replica is told that the key is absent, so writes need not wait. But they do wait for a replica that is in
+sync, if it would have to give up an older revision, or the key is journaled or strict.
+See docs/design/collections.md.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class _Copy:
         self.state = _State.ASKING
         self.base = 0
         """A revision that the node has, if the next change must bring all deltas since then."""
+        self.has_older = False
+        """Whether the node has stored a revision of the collection."""
         self.is_missed = False
         """Whether the node has missed a write, so that the key's state must follow the parts."""
         self.waiters: list[Callable[[], None]] = []
@@ -160,8 +163,8 @@ class LargeCopies:
             return False
         guarantee = self._shard.namespaces.of(copy.key).guarantee
         return (
-            guarantee is Guarantee.VOLATILE
-            or (guarantee is Guarantee.DURABLE and copy.state is _State.REFUSED)
+            (guarantee is Guarantee.VOLATILE and not copy.has_older)
+            or (guarantee is not Guarantee.STRICT and copy.state is _State.REFUSED)
             or copy.node_id not in self._ownership.holders(copy.key).in_sync
         )
 
@@ -226,7 +229,8 @@ class LargeCopies:
 
     async def _send(self, copy: _Copy) -> int | None:
         shard, max_bytes = self._shard, self._shard.max_response_bytes // 2
-        held = [each for each in await self._call(copy, b"", 0) or () if each]
+        staged, stored = await self._call(copy, b"", 0) or (0, 0)
+        held, copy.has_older = [each for each in (staged, stored) if each], stored > 0
         current = large.stored(shard, copy.key)
         if current is None:
             return 0

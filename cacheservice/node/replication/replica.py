@@ -209,7 +209,11 @@ class Replica:
         is_first = bool(part) and self._shard.staging.get(key, sender) is None
         if is_first and if_room and self._ownership.holders(key).targets[:1] == [self._node_id]:
             self._spare_replicas.make_room(key, size)
-        evicts = not if_room or self._shard.namespaces.awaits_disk(key)
+        evicts = not if_room
+        if self._shard.namespaces.awaits_disk(key):
+            evicts = self._may_evict_for_durable(
+                key, is_drain=not self._ownership.configuration.is_in_target(sender)
+            )
         return large.stage(self._shard, key, sender, part, size, evicts=evicts)
 
     def restore(
@@ -239,14 +243,17 @@ class Replica:
         size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes) + contents_in(changes)
         return len(store.parts) == 1 and store.has_room("", size)
 
+    def _may_evict_for_durable(self, key: str, *, is_drain: bool) -> bool:
+        """It evicts like a write. But a drain must not evict durable entries: all nodes may be stopping."""
+        shard = self._shard
+        is_shared = not shard.namespaces.awaits_disk(f"{shard.store.part_of(key)}:")
+        return not is_drain or is_shared or shard.holds(key)
+
     def _accept_one(self, change: Change, *, if_room: bool, is_drain: bool) -> int:
         key, packed, shard = change.key, change.packed, self._shard
         if shard.namespaces.awaits_disk(key):
-            # It evicts like a write. But a drain must not evict durable entries: all nodes may be stopping.
-            is_shared = not shard.namespaces.awaits_disk(f"{shard.store.part_of(key)}:")
-            return merging.accept_handoff(
-                shard, change, if_room=is_drain and not (is_shared or shard.holds(key))
-            )
+            evicts = self._may_evict_for_durable(key, is_drain=is_drain)
+            return merging.accept_handoff(shard, change, if_room=not evicts)
         if packed is None or self._shard.holds(key) or self._ownership.is_strict(key):
             return merging.accept_handoff(self._shard, change, if_room=if_room)
         # Even if the change is refused, a restore must not bring back an older entry of the key.

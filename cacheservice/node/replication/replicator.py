@@ -19,7 +19,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, Change, GroupMark, bytes_in
+from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.replication.forked_writes import ForkedWrites
@@ -392,6 +392,8 @@ class Replicator:
             elif version == NO_BASE and not self.copies.is_refused(node_id, change.key):
                 write.baseless[node_id, change.key] = None
                 write.must_restart = True
+            elif version == NOT_APPLIED:
+                continue  # The row that lacks its base decides for the group.
             elif change.patch is not None or change.kind == CHECK:
                 again.append(row)
             elif self._ownership.is_strict(change.key):

@@ -6,6 +6,7 @@ write, or with none, which only a node that has the same revision can use. See d
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.errors import InvalidArgument, NamespaceFull, format_key
@@ -75,17 +76,20 @@ def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", 
     return Change(key, version, with_deltas(packed, start_of(packed, value_start(packed)), deltas, source))
 
 
-def rebuilt(shard: Shard, key: str, packed: Packed, start: int) -> Packed | None:
+def rebuilt(
+    shard: Shard, key: str, packed: Packed, start: int, others: Sequence[Large] = ()
+) -> Packed | None:
     """Returns another node's entry, whose summary begins at `start`, with its contents.
 
-    Returns None if this node has no revision to apply the deltas to. Raises ValueError if they are damaged.
+    Returns None if this node has no revision to apply the deltas to, nor among the `others`, which come
+    first. Raises ValueError if they are damaged.
     """
     if large_in(packed) is not None:
         return packed
     summary, own = Summary(packed, start), stored(shard, key)
     source = stored(shard, summary.source) if summary.source else None
     bases = {summary.revision, *[delta.base for delta in summary.deltas]}
-    for known in [own, source, *shard.staging.all_of(key), Large(summary.kind)]:
+    for known in [*others, own, source, *shard.staging.all_of(key), Large(summary.kind)]:
         if known is not None and known.revision in bases:
             return summary.entry_from(known)
     # After a failover, this node may be ahead of the new primary by writes that were never acknowledged.
@@ -93,20 +97,17 @@ def rebuilt(shard: Shard, key: str, packed: Packed, start: int) -> Packed | None
     return None if own is None or undone is None else summary.entry_from(own, undone)
 
 
-def resolved(shard: Shard, change: Change, before: Change | None = None) -> Change:
+def resolved(shard: Shard, change: Change, others: Sequence[Large] = ()) -> Change:
     """Returns a change whose entry has its contents, so that its base may go before it is merged.
 
-    Its kind is UNRESOLVED if the base is missing. `before` is an earlier result for the same key.
+    Its kind is UNRESOLVED if the base is missing. See `rebuilt` for `others`.
     """
     packed = change.packed
     start = 0 if packed is None else summary_start(packed)
     if packed is None or not start:
         return change
-    earlier = None if before is None else before.packed
-    base = None if earlier is None else large_in(earlier)
     try:
-        entry = None if base is None else Summary(packed, start).entry_from(base)
-        entry = entry or rebuilt(shard, change.key, packed, start)
+        entry = rebuilt(shard, change.key, packed, start, others)
     except ValueError:
         return change  # Merging it has the same outcome, and rejects it.
     contents, own = None if entry is None else large_in(entry), stored(shard, change.key)

@@ -35,6 +35,11 @@ class Staging:
     def all_of(self, key: str) -> list[Large]:
         return [staged.large for staged in self._by_key.get(key, {}).values()]
 
+    def everything(self) -> list[tuple[str, Large]]:
+        return [
+            (key, staged.large) for key, by_sender in self._by_key.items() for staged in by_sender.values()
+        ]
+
     def put(self, key: str, sender: str, large: Large) -> bool:
         """Replaces the sender's collection, and evicts for it. Without room, drops it and returns False."""
         old = self.get(key, sender)

@@ -13,9 +13,10 @@ from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.collections.edit import Edit, composed
 from cacheservice.node.collections.large import large_in
-from cacheservice.node.collections.stored import pack_collection, start_of
+from cacheservice.node.collections.stored import pack_collection, start_of, summary_start
 from cacheservice.node.operations import (
     NO_BASE,
+    NOT_APPLIED,
     UNRESOLVED,
     Change,
     Run,
@@ -84,7 +85,7 @@ def merge(shard: Shard, group: list[Change]) -> list[int]:
     collections must have their contents; see `resolved`.
     """
     if any(each.kind == UNRESOLVED for each in group):
-        return [NO_BASE] * len(group)
+        return [NO_BASE if each.kind == UNRESOLVED else NOT_APPLIED for each in group]
     if shard.namespaces.of(group[0].key).is_strict and not _fits(shard, group):
         return [0] * len(group)
     versions = merging.merge_many(shard, group)
@@ -94,11 +95,18 @@ def merge(shard: Shard, group: list[Change]) -> list[int]:
 
 def resolved(shard: Shard, group: list[Change]) -> list[Change]:
     """Returns the changes as from `large.resolved`, so that all bases are checked before any applies."""
-    latest: dict[str, Change] = {}
+    # After RENAME, the base is another key's collection, perhaps as an earlier change of the group leaves it.
+    found = [large.stored(shard, each.key) for each in group]
+    known = {contents.revision: contents for contents in found if contents is not None}
     changes: list[Change] = []
     for change in group:
-        latest[change.key] = large.resolved(shard, change, latest.get(change.key))
-        changes.append(latest[change.key])
+        packed = change.packed
+        if packed is not None and summary_start(packed):
+            changes.append(large.resolved(shard, change, list(known.values())))
+            if (contents := large_in(changes[-1].packed or b"")) is not None:
+                known[contents.revision] = contents
+        else:
+            changes.append(change)
     return changes
 
 

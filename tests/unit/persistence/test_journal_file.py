@@ -204,7 +204,7 @@ def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
         "user:1": ada,
         "grün": Entry(b"", 8, 2_000),
     }
-    assembly = Assembly()
+    assembly = Assembly(bool)
     assembly.add_parts(list(parts.rows))
     [board] = assembly.complete(changes_from(summaries.kind, list(summaries.rows), 0), [])
     contents = large_in(board.packed or b"")

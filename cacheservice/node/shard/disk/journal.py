@@ -165,18 +165,11 @@ class Journal:
         mode = self._namespaces.of(key).journal
         if not mode or (base and self._staged.get(key) != base):
             return
-        if not base and key in self._pending.edits:
-            # They may build on earlier parts, which this one replaces.
-            self._pending.edits[key] = Edits(0, [])
         if len(self._staged) >= MAX_MISSED_KEYS:
             self._staged.clear()
         self._staged[key] = revision
         self._pending.parts.append((key, part))
         self._account(mode, len(part))
-
-    def forget_parts(self) -> None:
-        """Stops counting on the parts so far. Call it before and after the journal moves to a new file."""
-        self._staged.clear()
 
     def removed(self, key: str, version: int) -> None:
         """Records that the key was removed at that version, if its namespace has a journal."""
