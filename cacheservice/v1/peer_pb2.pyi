@@ -1266,7 +1266,7 @@ class CollectionCopy(_message.Message):
     """The version that the primary assigned."""
     value: _builtins.bytes
     """Its packed value, or the summary and deltas of a large one; see cacheservice/node/collections. Empty when there is
-    a patch. A receiver that lacks the base of the deltas returns the version 2.
+    a patch. A receiver that lacks the base of the deltas returns the version 2, and 3 for the rest of their group.
     """
     @_builtins.property
     def patch(self) -> Global___ValuePatch:

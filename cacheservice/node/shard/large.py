@@ -11,6 +11,7 @@ from typing import Final
 
 from cacheservice.errors import InvalidArgument, NamespaceFull, format_key
 from cacheservice.node.collections import forms
+from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import (
     Large,
     Summary,
@@ -55,7 +56,9 @@ def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> N
             for value in decode_rows(rows)[1]:
                 if len(value) > limit + _FIELD_BYTES:
                     bound = f"at most {limit} bytes (max_value_bytes of the nodes)"
-                    raise InvalidArgument.of("an element or a field's value", bound, str(len(value)))
+                    raise InvalidArgument.of(
+                        "element" if large.kind == LIST else "value", bound, str(len(value))
+                    )
 
 
 def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", cold: bool = False) -> Change:

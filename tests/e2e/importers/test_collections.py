@@ -162,7 +162,7 @@ def test_what_does_not_fit_is_left_out_as_a_whole(
     imported: Importing, cache: SyncClient, server: RedisProcess
 ) -> None:
     client = server.client
-    client.sadd("binary", "a", b"\xff" * 257)
+    client.sadd("binary", "a", b"\xff" * 769)
     client.zadd("long member", {"a": 1, "x" * 3_073: 2})
     client.hset("long", mapping={"a": 1, "x" * 3_073: 2})
     client.hset("huge", mapping={**dict.fromkeys(map(str, range(100)), b"v"), "z": bytes(9_000_000)})

@@ -269,7 +269,7 @@ async def test_a_value_that_the_cluster_does_not_take_replaces_the_old_one(
         await followed.catch_up()
         assert list(cache.scan()) == []
         reasons = {reason.split()[0] for reason in followed.mirror.tally.left_out}
-        assert reasons == {"value", "stream", "member", "collection"}
+        assert reasons == {"value", "stream", "member", "element"}
 
 
 async def test_each_change_of_a_collection_comes(

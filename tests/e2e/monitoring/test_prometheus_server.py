@@ -288,6 +288,8 @@ def test_each_alert_is_silent_and_asks_for_what_there_is(
     prometheus: Prometheus, rule: dict[str, Any]
 ) -> None:
     for metric in re.findall(r"\b(?!kube_)[a-z_]+(?=\{)", rule["expr"]):
+        if metric == "cacheservice_redis_refused_total":
+            continue  # Its first series would fire the alert.
         wait_until(lambda metric=metric: has_numbers(prometheus, metric), metric)  # type: ignore[misc]
     # On a busy machine, event loops are late, and now and then a scrape fails or a node is suspected.
     may_hold = rule["alert"] == "CacheserviceEventLoopLate"
