@@ -37,7 +37,7 @@ async def test_pages_fit_a_default_stub(stack: AsyncExitStack) -> None:
     values = [bytes(1_500_000), bytes(3_500_000), b"small"]
     await cache.list("list").push(*values)
     await cache.hash("hash").set(dict(zip("abc", values, strict=True)))
-    names = [f"{number:01024}" for number in range(4_500)]
+    names = [f"{number:03072}" for number in range(1_500)]
     await cache.unsorted_set("set").add(*names)
     await cache.sorted_set("board").add(dict.fromkeys(names, 1))
 
@@ -53,8 +53,8 @@ async def test_pages_fit_a_default_stub(stack: AsyncExitStack) -> None:
         stub.SortedSetRange(pb.SortedSetRangeRequest(key="board", after="")),
     ):
         page = await call
-        assert (page.members == names[:2_024], page.has_more) == (True, True)
-    assert len(await cache.sorted_set("board").range(count=4_400)) == 4_400
+        assert (page.members == names[:680], page.has_more) == (True, True)
+    assert len(await cache.sorted_set("board").range(count=1_400)) == 1_400
     assert await cache.list("list").range(count=3) == values
 
 
