@@ -15,9 +15,9 @@ from pydantic import ByteSize, TypeAdapter
 from cacheservice.cli.connecting import open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
 from cacheservice.cli.output import DEFAULT_TARGET, Target, duration_parser, fail, pluralize, split_targets
-from cacheservice.tools.postgres.invalidator import Invalidator
-from cacheservice.tools.postgres.mapping import Table, parse_mapping
-from cacheservice.tools.postgres.status import Status, serve_status
+from cacheservice.tools.follow.invalidator import Invalidator
+from cacheservice.tools.follow.mapping import Table, parse_mapping
+from cacheservice.tools.follow.status import Status, serve_status
 from cacheservice.util.address import split_address
 from cacheservice.util.units import normalize_size
 
@@ -71,8 +71,8 @@ def follow(
     After a time in which no follower was running, all mapped entries are invalidated. Run two to avoid that.
     """
     try:
-        from cacheservice.tools.postgres.database import describe
-        from cacheservice.tools.postgres.follower import FAILURES, Config, Follower
+        from cacheservice.tools.follow.follower import FAILURES, Config, Follower
+        from cacheservice.tools.follow.postgres.database import describe
     except ModuleNotFoundError as error:
         fail(f"{error.name} is missing: pip install 'cacheservice[postgres]'", code=2)
     config, status = Config(_read_mapping(mapping), publication, max_lag, max_wal), Status()

@@ -36,8 +36,8 @@ from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import NAME, Authority, flags_of
 from tests.e2e.deploy.rendering import MONITORING
+from tests.e2e.follow.conftest import require_postgres
 from tests.e2e.monitoring.drawing import drawn, lines_of
-from tests.e2e.postgres.conftest import require_postgres
 from tests.programs import installed
 
 PATIENT = ("--forward-timeout-seconds", "20", "--replication-timeout-seconds", "20")

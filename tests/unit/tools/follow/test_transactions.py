@@ -3,8 +3,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.tools.postgres.mapping import parse_mapping
-from cacheservice.tools.postgres.transactions import MAX_BYTES, Snapshot, Transaction
+from cacheservice.tools.follow.mapping import parse_mapping
+from cacheservice.tools.follow.postgres.transactions import MAX_BYTES, Snapshot, Transaction
 
 
 @given(st.integers(2**32 - 8, 2**32 + 8), st.sets(st.integers(1, 9)))

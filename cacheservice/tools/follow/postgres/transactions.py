@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from cacheservice.tools.postgres import pgoutput
-from cacheservice.tools.postgres.mapping import Table
+from cacheservice.tools.follow.mapping import Table
+from cacheservice.tools.follow.postgres import pgoutput
 
 MAX_BYTES: Final = 16 * 1024 * 1024
 """Budget of one transaction, and of the committed ones together."""

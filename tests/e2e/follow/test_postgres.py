@@ -16,11 +16,11 @@ import pytest
 from cacheservice import Client, SyncClient
 from cacheservice.testing import NodeProcess, ProcessRegions, wait_until
 from cacheservice.testing.postgres import Postgres
-from cacheservice.tools.postgres.database import Stream, connection_parameters
-from cacheservice.tools.postgres.follower import Config, Follower
-from cacheservice.tools.postgres.invalidator import CHECKPOINT_PREFIX, Invalidator
-from cacheservice.tools.postgres.mapping import parse_mapping
-from cacheservice.tools.postgres.status import Status
+from cacheservice.tools.follow.follower import Config, Follower
+from cacheservice.tools.follow.invalidator import CHECKPOINT_PREFIX, Invalidator
+from cacheservice.tools.follow.mapping import parse_mapping
+from cacheservice.tools.follow.postgres.database import Stream, connection_parameters
+from cacheservice.tools.follow.status import Status
 
 USERS = 'tables.users.keys = ["user:{id}"]\n'
 SLOTS = "SELECT slot_name FROM pg_replication_slots"

@@ -25,13 +25,18 @@ import psycopg2
 from psycopg2.errors import LockNotAvailable
 
 from cacheservice.errors import CacheServiceError, PermissionDenied, Unauthenticated
-from cacheservice.tools.postgres.catalog import Definition, read_catalog
-from cacheservice.tools.postgres.checks import Problem, access_problems, server_problems, table_problems
-from cacheservice.tools.postgres.database import Database, Stream, connection_parameters, describe
-from cacheservice.tools.postgres.invalidator import CHECKPOINT_PREFIX, Invalidator
-from cacheservice.tools.postgres.mapping import Table
-from cacheservice.tools.postgres.status import Status
-from cacheservice.tools.postgres.transactions import Backlog
+from cacheservice.tools.follow.invalidator import CHECKPOINT_PREFIX, Invalidator
+from cacheservice.tools.follow.mapping import Table
+from cacheservice.tools.follow.postgres.catalog import Definition, read_catalog
+from cacheservice.tools.follow.postgres.checks import (
+    Problem,
+    access_problems,
+    server_problems,
+    table_problems,
+)
+from cacheservice.tools.follow.postgres.database import Database, Stream, connection_parameters, describe
+from cacheservice.tools.follow.postgres.transactions import Backlog
+from cacheservice.tools.follow.status import Status
 
 _ROUND_SECONDS: Final = 0.005
 """Length of a round of reading and invalidating. It limits the snapshot queries to 200 a second."""

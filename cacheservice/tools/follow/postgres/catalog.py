@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from cacheservice.tools.postgres.database import Database
-from cacheservice.tools.postgres.mapping import Table
+from cacheservice.tools.follow.mapping import Table
+from cacheservice.tools.follow.postgres.database import Database
 
 
 class Column(NamedTuple):

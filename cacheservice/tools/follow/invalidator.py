@@ -13,9 +13,9 @@ from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.keys import FOLLOWER_NAMESPACE, RESERVED
 from cacheservice.limits import MAX_BATCH, MAX_INVALIDATED_TAGS
-from cacheservice.tools.postgres.mapping import Table
-from cacheservice.tools.postgres.status import REASONS, Status
-from cacheservice.tools.postgres.transactions import Names
+from cacheservice.tools.follow.mapping import Table
+from cacheservice.tools.follow.postgres.transactions import Names
+from cacheservice.tools.follow.status import REASONS, Status
 
 CHECKPOINT_PREFIX: Final = f"{FOLLOWER_NAMESPACE}:"
 _CONCURRENT_CALLS: Final = 32

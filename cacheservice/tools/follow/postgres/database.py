@@ -12,7 +12,7 @@ import psycopg2
 from psycopg2.extensions import parse_dsn, quote_ident
 from psycopg2.extras import LogicalReplicationConnection, NamedTupleCursor
 
-from cacheservice.tools.postgres.transactions import Snapshot
+from cacheservice.tools.follow.postgres.transactions import Snapshot
 
 _DEFAULTS: Final = {
     "application_name": "cacheservice_follow",

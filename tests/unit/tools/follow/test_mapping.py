@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from cacheservice.client.loading.decorator import CallKeys
 from cacheservice.client.spelling import shorten_tag
-from cacheservice.tools.postgres.mapping import parse_mapping
+from cacheservice.tools.follow.mapping import parse_mapping
 
 
 @pytest.mark.parametrize(

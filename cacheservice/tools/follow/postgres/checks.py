@@ -11,9 +11,9 @@ import zlib
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from cacheservice.tools.postgres.catalog import Definition
-from cacheservice.tools.postgres.database import Database
-from cacheservice.tools.postgres.mapping import Field, Table
+from cacheservice.tools.follow.mapping import Field, Table
+from cacheservice.tools.follow.postgres.catalog import Definition
+from cacheservice.tools.follow.postgres.database import Database
 
 _TYPES: Final = {
     "": {"int2", "int4", "int8", "text", "varchar", "uuid", "date", "enum"},

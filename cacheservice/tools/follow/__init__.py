@@ -1,0 +1,1 @@
+"""`cacheservice follow`: invalidates entries from the log of a database. Start with follower.py."""

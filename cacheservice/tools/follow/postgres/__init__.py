@@ -1,0 +1,1 @@
+"""PostgreSQL as a source: logical replication with a temporary slot."""

@@ -1,1 +1,0 @@
-"""`cacheservice follow`: invalidates entries from PostgreSQL's change stream. Start with follower.py."""
