@@ -103,7 +103,7 @@ sync-client: $(VENV)/test # Generate cacheservice/client/sync/generated.py from 
 	$(BIN)/python -m tests.write_sync_client
 lock: $(VENV)/dev # Update the versions and hashes that the image installs
 	{ head -1 deploy/image/requirements.txt; $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
-	    --no-header --no-emit-index-url --extra server --extra import --extra lua --extra postgres pyproject.toml; } > build-requirements.txt
+	    --no-header --no-emit-index-url --extra server --extra import --extra lua --extra mysql --extra postgres pyproject.toml; } > build-requirements.txt
 	mv build-requirements.txt deploy/image/requirements.txt
 wheels: $(VENV)/made # Build compiled wheels for this machine's processor (on Linux needs Docker or Podman)
 	$(PIP) cibuildwheel==4.4.0

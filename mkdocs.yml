@@ -81,7 +81,7 @@ nav:
           - Pub/sub: guides/pubsub.md
           - Near cache: guides/near-cache.md
           - Replica lag: guides/replica-lag.md
-          - guides/postgres.md
+          - guides/follow.md
           - guides/social-feed.md
   - Operations:
       - Deploy:

@@ -12,8 +12,8 @@ BENCHMARKS = {
     " sorted_sets speed stalls",
     "client": "adapters builds forwarding frameworks go hot_key near_cache operations peers reconnects"
     " redis_protocol stubs tail typescript unary",
-    "cluster": "abuse blocking_pops failover follow full_pods goodput handoff job_queues leaderboard"
-    " leaderboard_faults membership proxies regions sql strict telemetry transports workers",
+    "cluster": "abuse blocking_pops failover follow follow_race full_pods goodput handoff job_queues"
+    " leaderboard leaderboard_faults membership proxies regions sql strict telemetry transports workers",
     "persistence": "formats imports snapshots",
     "demos": "django_stampede feed feed_cluster flush fresh fresh_race restart savings stampede",
 }

@@ -1,6 +1,6 @@
-"""Time from a commit in PostgreSQL to the invalidation, beside that of a delete by the application.
+"""Time from a commit in a database to the invalidation, beside that of a delete by the application.
 
-python -m benchmarks follow [--rate 1000] [--seconds 10] [--rows 1000000] [--entries 1000000]
+python -m benchmarks follow [--database mysql-9] [--rate 1000] [--seconds 10] [--rows 1000000] [--entries N]
 
 Each row is updated in a transaction of its own. The time runs from before the UPDATE is sent until a watcher
 of the node hears of the invalidation. Then one transaction updates all rows. The node holds `--entries` other
@@ -25,17 +25,18 @@ from benchmarks.harness.servers import cpu_seconds, peak_mib
 from cacheservice import SyncClient
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.testing.follower import FollowerProcess
+from cacheservice.testing.mysql import Mysql
 from cacheservice.testing.postgres import Postgres
 from cacheservice.v1.cache_pb2 import WatchRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 
-KEYS = '[tables.users]\nkeys = ["user:{id}"]'
-TAGS = '[tables.users]\ntags = ["user:{id}"]\ntagged_prefixes = ["user:"]'
+KEYS = 'gradual_flush_seconds = 0\n[tables.users]\nkeys = ["user:{id}"]'
+TAGS = 'gradual_flush_seconds = 0\n[tables.users]\ntags = ["user:{id}"]\ntagged_prefixes = ["user:"]'
 
 
 class Benchmark:
     def __init__(
-        self, database: Postgres, cache: SyncClient, node: NodeProcess, rate: int, seconds: int
+        self, database: Postgres | Mysql, cache: SyncClient, node: NodeProcess, rate: int, seconds: int
     ) -> None:
         self._database = database
         self._cache = cache
@@ -95,6 +96,9 @@ class Benchmark:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--database", default="postgres", choices=["postgres", "mysql-9", "mysql-8.4", "mariadb"]
+    )
     parser.add_argument("--rate", type=int, default=1_000)
     parser.add_argument("--seconds", type=int, default=10)
     parser.add_argument("--rows", type=int, default=1_000_000)
@@ -104,14 +108,16 @@ def main() -> None:
         parser.error("--rows must be at least --rate times --seconds")
     with (
         TemporaryDirectory() as folder,
-        Postgres(autovacuum="off") as database,
+        Postgres(autovacuum="off") if given.database == "postgres" else Mysql(given.database) as database,
         ProcessCluster(1, folder=Path(folder), max_memory="1GiB") as cluster,
         SyncClient(cluster.addresses, timeout=20) as cache,
     ):
-        database.sql("CREATE TABLE users AS SELECT generate_series(0, %s) id, 0 visits", given.rows - 1)
-        database.sql(
-            "ALTER TABLE users ADD PRIMARY KEY (id); CREATE PUBLICATION cacheservice FOR TABLE users"
-        )
+        database.sql("CREATE TABLE users (id int PRIMARY KEY, visits int DEFAULT 0)")
+        for start in range(0, given.rows, 100_000):
+            rows = ",".join(f"({row})" for row in range(start, min(given.rows, start + 100_000)))
+            database.sql(f"INSERT INTO users (id) VALUES {rows}")
+        if isinstance(database, Postgres):
+            database.sql("CREATE PUBLICATION cacheservice FOR TABLE users")
         address, mapping = cluster.addresses[0], Path(folder, "follow.toml")
         for start in range(0, given.entries, 1_000):
             cache.set_many({f"other:{number}": b"" for number in range(start, start + 1_000)})

@@ -25,7 +25,8 @@ def publish(server: Postgres, tables: Sequence[str], folder: Path) -> Path:
     """Prepares the tables for `cacheservice follow`, and returns its mapping file."""
     server.sql(f"CREATE PUBLICATION cacheservice FOR TABLE {', '.join(tables)}")
     mapping = folder / "mapping.toml"
-    mapping.write_text("".join(f'[tables.{table}]\nkeys = ["{table}:{{id}}"]\n' for table in tables))
+    sections = (f'[tables.{table}]\nkeys = ["{table}:{{id}}"]\n' for table in tables)
+    mapping.write_text("gradual_flush_seconds = 0\n" + "".join(sections))
     return mapping
 
 

@@ -1,4 +1,4 @@
-"""The command that invalidates entries from PostgreSQL's change stream."""
+"""The command that invalidates entries from a database's log."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from pydantic import ByteSize, TypeAdapter
 from cacheservice.cli.connecting import open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
 from cacheservice.cli.output import DEFAULT_TARGET, Target, duration_parser, fail, pluralize, split_targets
+from cacheservice.tools.follow.follower import Config, Follower
 from cacheservice.tools.follow.invalidator import Invalidator
 from cacheservice.tools.follow.mapping import Table, parse_mapping
+from cacheservice.tools.follow.problems import describe
+from cacheservice.tools.follow.source import Source
 from cacheservice.tools.follow.status import Status, serve_status
 from cacheservice.util.address import split_address
 from cacheservice.util.units import normalize_size
@@ -37,11 +40,14 @@ def follow(
         str,
         typer.Argument(
             envvar="DATABASE_URL",
-            help="postgres://USER@HOST:PORT/DATABASE of the primary. Put the password in PGPASSWORD.",
+            help="postgres://USER@HOST:PORT/DATABASE or mysql://... of the primary. "
+            "Put the password in PGPASSWORD or MYSQL_PWD.",
         ),
     ],
     mapping: Annotated[Path, typer.Option(help="A TOML file that maps tables to keys and tags.")],
-    publication: Annotated[str, typer.Option(help="The publication that has the tables.")] = "cacheservice",
+    publication: Annotated[
+        str, typer.Option(help="PostgreSQL's publication with the tables.")
+    ] = "cacheservice",
     check: Annotated[
         bool, typer.Option("--check", help="Only print what the database lacks, and the SQL that adds it.")
     ] = False,
@@ -49,7 +55,7 @@ def follow(
         float,
         typer.Option(
             parser=duration_parser(30, 3_600),
-            help="Seconds of lag (30 to 3600) at which the replication slot is replaced, to free its WAL.",
+            help="Seconds of lag (30 to 3600) at which the follower starts anew, to free PostgreSQL's WAL.",
         ),
     ] = 60,
     max_wal: Annotated[
@@ -58,7 +64,7 @@ def follow(
             parser=_wal_size,
             metavar="SIZE",
             show_default="4GiB",
-            help="Retained WAL (at least 64MiB) at which the replication slot is replaced.",
+            help="Retained WAL (at least 64MiB) at which PostgreSQL's replication slot is replaced.",
         ),
     ] = 4 * 1024**3,
     http_listen: Annotated[
@@ -66,40 +72,50 @@ def follow(
     ] = None,
     target: Target = DEFAULT_TARGET,
 ) -> None:
-    """Invalidate entries when their rows change in PostgreSQL, until stopped.
+    """Invalidate entries when their rows change in PostgreSQL, MySQL or MariaDB, until stopped.
 
     After a time in which no follower was running, all mapped entries are invalidated. Run two to avoid that.
     """
-    try:
-        from cacheservice.tools.follow.follower import FAILURES, Config, Follower
-        from cacheservice.tools.follow.postgres.database import describe
-    except ModuleNotFoundError as error:
-        fail(f"{error.name} is missing: pip install 'cacheservice[postgres]'", code=2)
-    config, status = Config(_read_mapping(mapping), publication, max_lag, max_wal), Status()
+    source, status = _source(url, max_lag, publication, max_wal), Status()
+    config = Config(_read_mapping(mapping, source.default_schema), max_lag)
     with closing(Invalidator(open_client(split_targets(target)), status)) as cache:
-        try:
-            follower = Follower(url, config, cache, status)
-        except ValueError as error:
-            fail(f"URL: {error}", code=2)
+        follower = Follower(source, config, cache, status)
         if check:
             try:
                 problems = follower.check()
-            except FAILURES as error:
+            except follower.failures as error:
                 fail(describe(error))
         else:
             _become_server(status, http_listen, hung_seconds=5 * max_lag)
             # Signal handlers do not run while the main thread waits in libpq.
             with ThreadPoolExecutor(1) as thread:
                 problems = thread.submit(follower.run, Event()).result()
-    if problems:
-        print(*problems, sep="\n", flush=True)
-        fail(f"found {pluralize(len(problems), 'problem')}; further steps may follow, so check again")
+    for problem in problems:
+        print(problem, flush=True)
+    if count := sum(not each.is_note for each in problems):
+        fail(f"found {pluralize(count, 'problem')}; further steps may follow, so check again")
     print(f"ready to follow {pluralize(len(config.tables), 'table')}")
 
 
-def _read_mapping(path: Path) -> list[Table]:
+def _source(url: str, timeout: float, publication: str, max_wal: int) -> Source:
+    extra = "mysql" if url.startswith(("mysql", "mariadb")) else "postgres"
     try:
-        return parse_mapping(path.read_text(encoding="utf-8"))
+        if extra == "mysql":
+            from cacheservice.tools.follow.mysql.feed import MysqlSource
+
+            return MysqlSource(url, timeout)
+        from cacheservice.tools.follow.postgres.feed import PostgresSource
+
+        return PostgresSource(url, timeout, publication, max_wal)
+    except ModuleNotFoundError as error:
+        fail(f"{error.name} is missing: pip install 'cacheservice[{extra}]'", code=2)
+    except ValueError as error:
+        fail(f"URL: {error}", code=2)
+
+
+def _read_mapping(path: Path, default_schema: str) -> list[Table]:
+    try:
+        return parse_mapping(path.read_text(encoding="utf-8"), default_schema)
     except OSError as error:
         fail(f"--mapping: {error.strerror}", code=2)
     except ValueError as error:

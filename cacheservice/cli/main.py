@@ -54,7 +54,7 @@ _SECTIONS = {
         "import": ("transfer.import_", "Import entries from Redis, Valkey or memcached."),
         "mirror": ("transfer.mirror", "Import from Redis or Valkey, and follow its changes."),
         "copy": ("transfer.copy", "Copy entries to another cluster."),
-        "follow": ("follow.follow", "Invalidate entries when their rows change in PostgreSQL."),
+        "follow": ("follow.follow", "Invalidate entries when their rows change in a database."),
         "warm": ("access_logs.warm", "Preload the most read keys from your database."),
     },
     "Measure": {

@@ -11,12 +11,14 @@ if command -v micromamba > /dev/null; then
   ln -sf cli/bin/{grpcurl,helm,kustomize} .
   conda valkey valkey-server=9.1.0
   conda postgresql postgresql=18.6
+  conda mysql-9 mysql-server=9.6.0
+  conda mysql-8.4 mysql-server=8.4.2
   # Upgrades of the chart are tested on a real control plane, and with Helm 4 as well.
   if [ "$(uname)" = Linux ]; then
     conda kubernetes kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0 etcd=3.4.16
   fi
 else
-  echo "micromamba is not installed: tests that need grpcurl, Helm, kustomize, Kubernetes, PostgreSQL or Valkey may be skipped"
+  echo "micromamba is not installed: tests that need grpcurl, Helm, kustomize, Kubernetes, MySQL, PostgreSQL or Valkey may be skipped"
   complete=false
 fi
 

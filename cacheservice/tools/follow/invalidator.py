@@ -5,21 +5,25 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Final, TypeVar
 
 from cacheservice.client import Client
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, PermissionDenied, ResourceExhausted
 from cacheservice.keys import FOLLOWER_NAMESPACE, RESERVED
 from cacheservice.limits import MAX_BATCH, MAX_INVALIDATED_TAGS
 from cacheservice.tools.follow.mapping import Table
-from cacheservice.tools.follow.postgres.transactions import Names
+from cacheservice.tools.follow.source import PATIENCE_SECONDS
 from cacheservice.tools.follow.status import REASONS, Status
+from cacheservice.tools.follow.transactions import Names, Transaction
 
 CHECKPOINT_PREFIX: Final = f"{FOLLOWER_NAMESPACE}:"
 _CONCURRENT_CALLS: Final = 32
 _RETRY_SECONDS: Final = 0.25
+_RECURRING: Final = {"missing_value", "not_streamed", "cascade", "unknown_event"}
+_QUIET_SECONDS: Final = 60.0
+"""A flush for a recurring reason is logged once in this time, and otherwise only counted."""
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -34,6 +38,13 @@ class Invalidator:
         self._client = client
         self._status = status
         self._runner = asyncio.Runner()
+        self._flush_ends: dict[Table, float] = {}
+        self._quiet_until: dict[str, float] = {}
+
+    @property
+    def last_flush_end(self) -> float:
+        """When the last known gradual flush ends, by `time.monotonic`."""
+        return max(self._flush_ends.values(), default=float("-inf"))
 
     def close(self) -> None:
         with self._runner:
@@ -49,11 +60,50 @@ class Invalidator:
         prefixes = {each.literals[0] for each in templates if each.is_tag}.union(
             *(t.prefixes for t in tables)
         )
-        self.read_checkpoints([CHECKPOINT_PREFIX])
+        self._call(partial(self._client.get_many, [CHECKPOINT_PREFIX]))
         self._call(partial(self._client.delete_many, [key + RESERVED for key in keys]))
         self._call_each(self._client.invalidate_prefix, [prefix + RESERVED for prefix in prefixes])
 
-    def invalidate(self, names: Collection[Names]) -> None:
+    def apply(self, transactions: list[Transaction], tables: Collection[Table]) -> None:
+        """Invalidates what the transactions ask for these tables."""
+        names = [item for each in transactions for item in each.names.items() if item[0] in tables]
+        flushes = {t: why for each in transactions for t, why in each.flushes.items() if t in tables}
+        gradual = {t: why for each in transactions for t, why in each.gradual_flushes.items() if t in tables}
+        self._invalidate([each for _, each in names])
+        prefixes: dict[Table, set[str]] = {}
+        for table, each in names:
+            if each.prefixes and table not in flushes:
+                prefixes.setdefault(table, set()).update(each.prefixes)
+        self._call_each(self._client.invalidate_prefix, set().union(*prefixes.values()))
+        for table, some in prefixes.items():
+            self._report(f"invalidated the entries of {table} under {sorted(some)}", "missing_value")
+        if flushes:
+            self._flush(flushes, 0)
+        gradual = {table: why for table, why in gradual.items() if table not in flushes}
+        for seconds in sorted({table.gradual_flush_seconds for table in gradual}):
+            self._flush({t: why for t, why in gradual.items() if t.gradual_flush_seconds == seconds}, seconds)
+
+    def read_checkpoints(self, keys: Mapping[Table, str]) -> dict[Table, int]:
+        """Returns the positions, and notes the gradual flushes that the other followers have begun."""
+        found = self._call(lambda: self._client.get_many(list(keys.values())))
+        positions = {}
+        for table, key in keys.items():
+            position, _, flush_ms = found.get(key, b"").partition(b" ")
+            if position.isdigit() and flush_ms.isdigit():
+                positions[table] = int(position)
+                self._note_flush(table, int(flush_ms) / 1_000)
+        return positions
+
+    def write_checkpoints(self, keys: Mapping[Table, str], position: int, ttl: float) -> None:
+        """Tries once: a missing checkpoint costs at most a flush, and must not hold up invalidations."""
+        now = time.monotonic()
+        values = {
+            key: b"%d %d" % (position, max(0, self._flush_ends.get(table, now) - now) * 1_000)
+            for table, key in keys.items()
+        }
+        self._runner.run(self._client.set_many(values, ttl, return_errors=True))
+
+    def _invalidate(self, names: Collection[Names]) -> None:
         keys = list({key for each in names for key in each.keys})
         tags = list({tag for each in names for tag in each.tags})
         for start in range(0, len(keys), MAX_BATCH):
@@ -63,29 +113,43 @@ class Invalidator:
         self._status.keys.inc(len(keys))
         self._status.tags.inc(len(tags))
 
-    def flush(self, reasons: Mapping[Table, str]) -> None:
+    def _flush(self, reasons: Mapping[Table, str], seconds: int) -> None:
         """Invalidates everything that is mapped to the tables."""
+
+        async def invalidate(prefix: str) -> None:
+            try:
+                await self._client.invalidate_prefix(prefix, over=seconds or None)
+            except ResourceExhausted:
+                if not seconds:
+                    raise
+                await self._client.invalidate_prefix(prefix)
+                _log.warning("invalidated %s at once: the cache has no room for a gradual flush", prefix)
+
         fixed = Names()
         for table in reasons:
             for template in table.templates:
                 if not template.fields:
                     for name in template.render({}, None):
                         fixed.add(name, is_tag=template.is_tag)
-        self._call_each(
-            self._client.invalidate_prefix, {each for table in reasons for each in table.prefixes}
-        )
-        self.invalidate([fixed])
+        self._call_each(invalidate, {each for table in reasons for each in table.prefixes})
+        self._invalidate([fixed])
         for table, reason in reasons.items():
-            _log.warning("invalidated all entries of %s: %s", table, REASONS[reason])
-            self._status.flushes.labels(reason).inc()
+            self._note_flush(table, seconds)
+            self._report(
+                f"invalidated all entries of {table}{f' over {seconds} s' if seconds else ''}", reason
+            )
 
-    def read_checkpoints(self, keys: list[str]) -> dict[str, int]:
-        found = self._call(lambda: self._client.get_many(keys))
-        return {key: int(value) for key, value in found.items() if value.isdigit()}
+    def _note_flush(self, table: Table, seconds: float) -> None:
+        if seconds:
+            self._flush_ends[table] = max(self._flush_ends.get(table, 0), time.monotonic() + seconds)
 
-    def write_checkpoints(self, keys: Iterable[str], lsn: int, ttl: float) -> None:
-        """Tries once: a missing checkpoint costs at most a flush, and must not hold up invalidations."""
-        self._runner.run(self._client.set_many(dict.fromkeys(keys, b"%d" % lsn), ttl, return_errors=True))
+    def _report(self, what: str, reason: str) -> None:
+        message, now = f"{what}: {REASONS[reason]}", time.monotonic()
+        if now >= self._quiet_until.get(message, now):
+            _log.warning("%s", message)
+            if reason in _RECURRING:
+                self._quiet_until[message] = now + _QUIET_SECONDS
+        self._status.flushes.labels(reason).inc()
 
     def _call(self, call: Callable[[], Awaitable[T]]) -> T:
         return self._runner.run(self._retry(call))
@@ -106,10 +170,16 @@ class Invalidator:
             self._runner.run(work_concurrently())
 
     async def _retry(self, call: Callable[[], Awaitable[T]]) -> T:
+        explain_at = time.monotonic() + PATIENCE_SECONDS
         while True:
             try:
                 return await call()
-            except CacheServiceError:
+            except PermissionDenied:
+                raise
+            except CacheServiceError as error:
                 if time.monotonic() > self.deadline:
                     raise
+                if time.monotonic() > explain_at:
+                    _log.warning("waiting for the cache: %s", error)
+                    explain_at = float("inf")
             await asyncio.sleep(_RETRY_SECONDS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -13,14 +14,18 @@ from cacheservice.client.spelling import KeyLayout, bounded, quote_if_ambiguous,
 from cacheservice.keys import to_text
 from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
 
+_UUID: Final = re.compile(r"^(\w{8})(\w{4})(\w{4})(\w{4})(\w{12})$")
 _FORMATS: Final[dict[str, Callable[[str], str]]] = {
     "": str,
     "text": str,
     "lower": str.lower,
     "hex": lambda text: text.removeprefix("\\x").replace("-", ""),
     "date": lambda text: text.partition(" ")[0],
+    "uuid": lambda text: _UUID.sub(r"\1-\2-\3-\4-\5", text.removeprefix("\\x")),
 }
-_OPTIONS: Final = ("keys", "tags", "tagged_prefixes", "null")
+_OPTIONS: Final = ("keys", "tags", "tagged_prefixes", "null", "gradual_flush_seconds")
+_GRADUAL_FLUSH_SECONDS: Final = 60
+_MAX_GRADUAL_FLUSH_SECONDS: Final = 3_600
 
 
 class Field(NamedTuple):
@@ -86,6 +91,8 @@ class Table:
     """Prefixes of all keys whose entries carry this table's tags."""
     null: str | None
     """The text for NULL. With None, a template with a NULL names nothing."""
+    gradual_flush_seconds: int
+    """The duration of a flush when no row is known to have changed. With 0 it is immediate."""
 
     def __str__(self) -> str:
         return f"{self.schema}.{self.name}"
@@ -100,17 +107,21 @@ class Table:
         keys = (each.literals[0] for each in self.templates if each.fields and not each.is_tag)
         return {*keys, *self.tagged_prefixes}
 
+    def prefixes_of(self, template: Template) -> tuple[str, ...]:
+        return self.tagged_prefixes if template.is_tag else template.literals[:1]
 
-def parse_mapping(text: str) -> list[Table]:
+
+def parse_mapping(text: str, default_schema: str = "public") -> list[Table]:
     """Parses a mapping in TOML. Raises ValueError, which names the field."""
     document = tomllib.loads(text)
     sections = document.pop("tables", None)
+    seconds = document.pop("gradual_flush_seconds", _GRADUAL_FLUSH_SECONDS)
     if document or not sections or not isinstance(sections, dict):
-        raise ValueError("expected one or more sections [tables.NAME], and nothing else")
+        raise ValueError("expected one or more sections [tables.NAME], and at most gradual_flush_seconds")
     tables: dict[str, Table] = {}
     for name, options in sections.items():
         try:
-            table = _table(name, options)
+            table = _table(name, options, default_schema, seconds)
         except ValueError as error:
             raise ValueError(f"tables.{name}: {error}") from None
         if tables.setdefault(str(table), table) is not table:
@@ -118,7 +129,7 @@ def parse_mapping(text: str) -> list[Table]:
     return list(tables.values())
 
 
-def _table(name: str, options: Any) -> Table:
+def _table(name: str, options: Any, default_schema: str, default_seconds: object) -> Table:
     if not isinstance(options, dict) or options.keys() - _OPTIONS:
         raise ValueError(f'the options are {", ".join(_OPTIONS)}; a schema is given as [tables."shop.users"]')
     keys = [_template(text, is_tag=False) for text in _texts(options, "keys", MAX_KEY_BYTES)]
@@ -130,8 +141,13 @@ def _table(name: str, options: Any) -> Table:
         raise ValueError("tagged_prefixes must list the prefixes of the keys that carry these tags")
     if not isinstance(options.get("null", ""), str):
         raise ValueError("null must be a string")
+    seconds = options.get("gradual_flush_seconds", default_seconds)
+    if type(seconds) is not int or not 0 <= seconds <= _MAX_GRADUAL_FLUSH_SECONDS:
+        raise ValueError(f"gradual_flush_seconds must be an integer from 0 to {_MAX_GRADUAL_FLUSH_SECONDS}")
     schema, _, name = name.rpartition(".")
-    return Table(schema or "public", name, (*keys, *tags), tuple(prefixes), options.get("null"))
+    if not (schema := schema or default_schema):
+        raise ValueError(f'the URL names no database, so write [tables."DATABASE.{name}"]')
+    return Table(schema, name, (*keys, *tags), tuple(prefixes), options.get("null"), seconds)
 
 
 def _texts(options: dict[str, Any], name: str, max_bytes: int) -> list[str]:

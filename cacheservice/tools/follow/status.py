@@ -12,13 +12,17 @@ from typing import Any, Final
 from prometheus_client import CollectorRegistry, Counter, Gauge, MetricsHandler, ProcessCollector
 
 REASONS: Final = {
-    "gap": "changes may have been missed while no follower was running",
+    "gap": "changes may have been missed while it was not followed",
+    "column_change": "a column was added, dropped or renamed, or has another type",
+    "schema_change": "a migration changed or removed rows",
     "truncate": "it was truncated",
     "large_transaction": "a transaction changed too many of its rows",
     "missing_value": "a change lacked the value of a mapped column",
-    "schema_change": "its definition, its partitions or the publication changed",
+    "not_streamed": "its changes are not streamed, so this is repeated every second",
+    "cascade": "a foreign key may have changed its rows, which the server does not log",
+    "unknown_event": "the log has a statement or an event that does not tell which rows it changed",
 }
-"""Why all entries of a table are invalidated."""
+"""Why entries of a table are invalidated by their prefix."""
 
 
 class Status:
@@ -26,8 +30,8 @@ class Status:
 
     def __init__(self) -> None:
         self.is_ready = False
-        """Whether it is streaming, and has dealt with everything before its slot."""
-        self.fresh_at = time.monotonic()
+        """Whether it is streaming, and has dealt with everything before its start."""
+        self.fresh_at = float("-inf")
         """Every commit before this time has been invalidated."""
         self.active_at = time.monotonic()
         self.registry = CollectorRegistry()

@@ -235,16 +235,16 @@ topologySpreadConstraints:
   - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway}
   - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}
 
-# Invalidates entries when their rows change in PostgreSQL (docs/guides/postgres.md).
+# Invalidates entries when their rows change in PostgreSQL, MySQL or MariaDB (docs/guides/follow.md).
 follow:
   enabled: false
   # With a single follower, the loss of its pod invalidates all mapped entries.
   replicas: 2
-  # A Secret with postgres://USER:PASSWORD@HOST/DATABASE.
+  # A Secret with postgres://USER:PASSWORD@HOST/DATABASE, or mysql://...
   urlSecret: {name: "", key: uri}
   # The content of the mapping file.
   mapping: ""
-  # A Secret that is mounted at /postgres, for a URL with sslrootcert=/postgres/ca.crt.
+  # A Secret that is mounted at /database, for a URL with sslrootcert=/database/ca.crt or ssl-ca=/database/ca.crt.
   filesSecret: ""
   # The client certificate for the nodes. By default the one that the chart issues.
   tlsSecret: ""
@@ -252,7 +252,7 @@ follow:
   extraArgs: []
   # Rules of a NetworkPolicy that lead to the database.
   egress:
-    - ports: [{port: 5432, protocol: TCP}]
+    - ports: [{port: 5432, protocol: TCP}, {port: 3306, protocol: TCP}]
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 512Mi}

@@ -1,4 +1,4 @@
-"""The followers of PostgreSQL in the Helm chart, and their alerts."""
+"""The followers of a database in the Helm chart, and their alerts."""
 
 from __future__ import annotations
 

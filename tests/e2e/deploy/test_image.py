@@ -25,7 +25,10 @@ def test_the_pinned_versions_are_those_that_the_project_takes() -> None:
     """Else run `make lock`."""
     for dependency in map(
         Requirement,
-        PROJECT["dependencies"] + EXTRAS["server"] + EXTRAS["import"] + EXTRAS["lua"] + EXTRAS["postgres"],
+        chain(
+            PROJECT["dependencies"],
+            *(EXTRAS[name] for name in ("server", "import", "lua", "mysql", "postgres")),
+        ),
     ):
         assert PINNED[dependency.name] in dependency.specifier, dependency
 

@@ -7,6 +7,7 @@ import pytest
 
 from cacheservice import SyncClient
 from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.testing.mysql import Mysql, program
 from cacheservice.testing.postgres import Postgres, programs
 from tests.e2e.processes import emptied_client
 
@@ -37,6 +38,19 @@ def database(server: Postgres) -> Iterator[Postgres]:
     server.sql(
         "DROP PUBLICATION IF EXISTS cacheservice, other; DROP SCHEMA public CASCADE; CREATE SCHEMA public"
     )
+
+
+@pytest.fixture(
+    scope="module", params=["mysql-9", "mariadb", pytest.param("mysql-8.4", marks=pytest.mark.soak)]
+)
+def mysql_server(request: pytest.FixtureRequest) -> Iterator[Mysql]:
+    try:
+        program(request.param)
+    except FileNotFoundError as error:
+        if "CI" not in os.environ:
+            pytest.skip(str(error))
+    with Mysql(request.param) as started:
+        yield started
 
 
 @pytest.fixture(scope="package")

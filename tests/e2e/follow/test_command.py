@@ -22,6 +22,7 @@ Check = Callable[..., Any]
 PLAIN = "CREATE TABLE t (id int PRIMARY KEY, x int);"
 GENERATED = "g int GENERATED ALWAYS AS (id + 1) STORED"
 PARTITIONED = "PARTITION BY LIST (id); CREATE TABLE t1 PARTITION OF t DEFAULT;"
+NOTE = "each UPDATE and DELETE invalidates all keys under t:\nready"
 PUBLISH = "ALTER PUBLICATION cacheservice"
 
 
@@ -50,14 +51,18 @@ def statements(output: str) -> list[str]:
         ("CREATE TABLE t (id int, x int PRIMARY KEY DEFERRABLE)", "ready"),
         (f"CREATE TABLE t (id int PRIMARY KEY, x int) {PARTITIONED}", "ready"),
         (f"CREATE TABLE t (id int PRIMARY KEY, x int NOT NULL, {GENERATED})", "ready"),
+        (f"CREATE TABLE t (id int, x int, {GENERATED}, PRIMARY KEY (id) INCLUDE (x))", "ready"),
+        (f"CREATE TABLE t (id int PRIMARY KEY, x int, {GENERATED}); {PUBLISH} ADD TABLE t", "ready"),
+        (f"CREATE TABLE t (id int PRIMARY KEY, x int, {GENERATED}); DROP PUBLICATION cacheservice", "ready"),
         (
-            f"CREATE TABLE t (id int, x int, {GENERATED}, PRIMARY KEY (id) INCLUDE (x))",
-            "lacks x; FULL can stop",
+            f"CREATE TABLE t (id int PRIMARY KEY, x int, {GENERATED}); CREATE PUBLICATION other FOR TABLE t",
+            NOTE,
         ),
-        (f"CREATE TABLE t (id int, x int, {GENERATED}, PRIMARY KEY (x, g))", "adding it can stop"),
+        (f"CREATE TABLE t (id int PRIMARY KEY, x int, {GENERATED.replace('STORED', 'VIRTUAL')})", NOTE),
+        (f"CREATE TABLE t (id int, x int, {GENERATED}, PRIMARY KEY (x, g))", "ready"),
         (f"CREATE TABLE t (id int, x int) {PARTITIONED}", "primary key first"),
         (f"CREATE TABLE t (id int, x int) {PARTITIONED} {PUBLISH} SET (publish_via_partition_root)", "hides"),
-        (PLAIN + "CREATE PUBLICATION other FOR TABLE t (id)", "column list"),
+        (PLAIN + "CREATE PUBLICATION other FOR TABLE t (id)", NOTE),
         (PLAIN + f"{PUBLISH} ADD TABLE t (id)", "omits rows or mapped columns"),
         (PLAIN + f"{PUBLISH} ADD TABLE t WHERE (id > 5)", "omits rows or mapped columns"),
         (PLAIN + f"{PUBLISH} SET (publish = 'insert')", "omits some kinds"),
@@ -69,13 +74,14 @@ def test_the_advice_never_stops_writes(database: Postgres, check: Check, schema:
     database.sql(schema)
     for _ in range(3):
         done = check()
+        assert "warning: " in done.output or not re.search("ALTER (TABLE|PUBLICATION)", done.output)
         for statement in statements(done.output):
             database.sql(statement)
             database.sql("INSERT INTO t VALUES (1, 1); UPDATE t SET x = 2; DELETE FROM t")
         if not statements(done.output):
             break
     assert end in done.output
-    assert done.exit_code == (end != "ready")
+    assert done.exit_code == (not end.endswith("ready"))
 
 
 def test_mistakes_in_templates_are_found(database: Postgres, check: Check) -> None:
@@ -96,13 +102,14 @@ def test_settings_of_the_server_are_checked(check: Check) -> None:
         'ALTER ROLE "plain" REPLICATION',
         "ALTER SYSTEM SET max_replication_slots = 3",
         "ALTER SYSTEM SET wal_level = logical",
-        'CREATE PUBLICATION "cacheservice"',
+        'CREATE PUBLICATION "cacheservice" WITH (publish_generated_columns = stored)',
     ]
 
 
 def test_no_message_has_the_password(check: Check) -> None:
     passwords = ("secret", "a@secret", "secret/a", "1/secret", "secret%", "a?secret", "a secret")
     urls = [f"postgres://u:{password}@127.0.0.1:1/d" for password in passwords]
+    urls += [url.replace("postgres", "mysql") for url in urls]
     urls.append("host=postgres://u:secret@h/d")
     for url in (*urls, "postgres://u:secret/d", "password=a secret", "postgresql+x://u:secret@h/d?a=b"):
         done = check(url=url)
@@ -113,8 +120,9 @@ def test_no_message_has_the_password(check: Check) -> None:
 def test_the_guide_works_for_a_role_without_rights_on_tables(
     database: Postgres, node: NodeProcess, cache: SyncClient, tmp_path: Path
 ) -> None:
-    guide, mapping = ROOT / "docs/guides/postgres.md", tmp_path / "follow.toml"
-    mapping.write_text(next(block.code for block in blocks_of(guide) if block.file == mapping.name))
+    guide, mapping = ROOT / "docs/guides/follow.md", tmp_path / "follow.toml"
+    text = next(block.code for block in blocks_of(guide) if block.file == mapping.name)
+    mapping.write_text(f"gradual_flush_seconds = 0\n{text}")
     database.sql("CREATE USER follower REPLICATION; CREATE TABLE orders (id int PRIMARY KEY, user_id int)")
     database.sql(f"ALTER TABLE orders REPLICA IDENTITY FULL; {PUBLISH} ADD TABLE orders")
     with FollowerProcess(database.url + "?user=follower&password=secret", mapping, node.address) as follower:
@@ -131,6 +139,32 @@ def test_the_guide_works_for_a_role_without_rights_on_tables(
         assert follower.process.wait() == 0
     assert "invalidated all entries of public.users" in follower.log.read_text()
     assert "secret" not in follower.log.read_text()
+
+
+def test_a_table_that_the_cache_refuses_stops_no_other(database: Postgres, tmp_path: Path) -> None:
+    access, mapping, authority = tmp_path / "access.toml", tmp_path / "m.toml", Authority()
+    rights = "\n".join(
+        f"{right} = ['cacheservice-follow:', 'user:']" for right in ("read", "write", "invalidate")
+    )
+    access.write_text(
+        f"nodes.certificates = ['{NAME}']\n[applications.a]\ncertificates = ['a.test']\n{rights}"
+    )
+    mapping.write_text(
+        "gradual_flush_seconds = 0\ntables.users.keys = ['user:{id}']\ntables.t.keys = ['t:{id}']"
+    )
+    database.sql(f"{PLAIN} {PUBLISH} ADD TABLE t")
+    flags = flags_of(authority.issue(tmp_path / "client", "a.test"))
+    with (
+        LocalCluster(1, access_file=access, **settings_of(authority.issue(tmp_path))) as cluster,
+        FollowerProcess(database.url, mapping, cluster.addresses[0], *flags) as follower,
+    ):
+        wait_until(lambda: "refuses to invalidate public.t" in follower.log.read_text(), "the refusal", 60)
+        database.sql("INSERT INTO t VALUES (1); INSERT INTO users VALUES (1)")
+        wait_until(
+            lambda: "cacheservice_follow_keys_total 1.0" in follower.get("/metrics")[1], "the other key"
+        )
+        assert follower.get("/readyz")[0] == 503
+        assert "cacheservice_follow_lag_seconds +Inf" in follower.get("/metrics")[1]
 
 
 def test_each_right_in_the_cache_is_checked(database: Postgres, tmp_path: Path) -> None:

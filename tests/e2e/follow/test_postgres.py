@@ -3,81 +3,29 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from copy import copy
-from dataclasses import replace
-from threading import Event
 from typing import Any
 
 import pytest
 
-from cacheservice import Client, SyncClient
+from cacheservice import SyncClient
 from cacheservice.testing import NodeProcess, ProcessRegions, wait_until
 from cacheservice.testing.postgres import Postgres
-from cacheservice.tools.follow.follower import Config, Follower
-from cacheservice.tools.follow.invalidator import CHECKPOINT_PREFIX, Invalidator
-from cacheservice.tools.follow.mapping import parse_mapping
+from cacheservice.tools.follow.invalidator import CHECKPOINT_PREFIX
 from cacheservice.tools.follow.postgres.database import Stream, connection_parameters
-from cacheservice.tools.follow.status import Status
+from tests.e2e.follow.histories import SEEDS, check_history
+from tests.e2e.follow.running import USERS, Follow, Running, followers, removed, source_of
 
-USERS = 'tables.users.keys = ["user:{id}"]\n'
+ALL_OF_T = "t:1 t:2 x:1 x:2"
 SLOTS = "SELECT slot_name FROM pg_replication_slots"
-
-
-class Running:
-    def __init__(self, url: str, address: str, config: Config) -> None:
-        self.status, self._stop, self._thread = Status(), Event(), ThreadPoolExecutor(1)
-        self._ended = self._thread.submit(self._run, url, address, config)
-
-    def _run(self, url: str, address: str, config: Config) -> None:
-        with closing(Invalidator(Client(address, timeout=min(10, config.max_lag)), self.status)) as cache:
-            assert Follower(url, config, cache, self.status).run(self._stop) == []
-
-    def close(self) -> None:
-        self._stop.set()
-        self._thread.shutdown()
-        self._ended.result()
-
-    def catch_up(self) -> None:
-        """Trusts the lag that the follower reports, so each test also checks that."""
-        now = time.monotonic()
-        wait_until(
-            lambda: self._ended.result() if self._ended.done() else self.status.fresh_at > now, "no lag"
-        )
-
-    def tick(self) -> None:
-        last = self.status.active_at
-        wait_until(lambda: self.status.active_at > last, "a tick")
-
-    def metric(self, name: str, **labels: str) -> float | None:
-        return self.status.registry.get_sample_value(f"cacheservice_follow_{name}", labels)
-
-
-Follow = Callable[..., Running]
 
 
 @pytest.fixture
 def follow(database: Postgres, node: NodeProcess, cache: SyncClient) -> Iterator[Follow]:  # noqa: ARG001
-    def start(mapping: str = USERS, *, url: str = database.url, wait: bool = True, **options: Any) -> Running:
-        config = replace(Config(parse_mapping(mapping), interval=0.05, checkpoint_ttl=0.3), **options)
-        running = stack.enter_context(closing(Running(url, node.address, config)))
-        if wait:
-            running.catch_up()
-        return running
-
-    with ExitStack() as stack:
-        yield start
-
-
-def removed(cache: SyncClient, follower: Running, database: Postgres, statement: str, keys: str) -> str:
-    """Returns those of the keys that the statement invalidates. Each has the tag `of:KEY`."""
-    for key in keys.split():
-        cache.set(key, b"old", tags=[f"of:{key}"[:100]])
-    database.sql(statement)
-    follower.catch_up()
-    return " ".join(key for key in keys.split() if cache.get(key) is None)
+    yield from followers(database.url, node)
 
 
 @contextmanager
@@ -151,8 +99,14 @@ def test_partitions_and_changes_of_the_schema(database: Postgres, cache: SyncCli
     follower, everything = follow(USERS + 'tables.t.keys = ["t:{id}"]'), "t:1 t:2 t:3"
     for statement, expected in {
         "INSERT INTO t VALUES (1)": "t:1",
-        "ALTER TABLE t ATTACH PARTITION t2 FOR VALUES IN (2)": everything,
+        "ALTER TABLE t ATTACH PARTITION t2 FOR VALUES IN (2)": "",
         "UPDATE t SET id = 2": "t:1 t:2",
+        "CREATE TABLE t3 PARTITION OF t FOR VALUES IN (3); INSERT INTO t VALUES (3)": "t:3",
+        "CREATE TABLE t4 (LIKE t); INSERT INTO t4 VALUES (4);"
+        "ALTER TABLE t ATTACH PARTITION t4 DEFAULT": everything,
+        "ALTER TABLE t DETACH PARTITION t4": everything,
+        "ALTER TABLE t ALTER n SET DEFAULT 1, ALTER n SET STATISTICS 5, REPLICA IDENTITY FULL": "",
+        "VACUUM FULL t": "",
         "TRUNCATE t1": everything,
         "ALTER TABLE t ALTER n TYPE int USING 5": everything,
         "DROP TABLE t1": everything,
@@ -168,7 +122,59 @@ def test_partitions_and_changes_of_the_schema(database: Postgres, cache: SyncCli
 
 def test_a_renamed_enum_label_flushes(database: Postgres, cache: SyncClient, follow: Follow) -> None:
     database.sql("CREATE TYPE plan AS ENUM ('free'); ALTER TABLE users ADD plan plan")
-    assert removed(cache, follow(), database, "ALTER TYPE plan RENAME VALUE 'free' TO 'basic'", "user:1")
+    follower = follow()
+    assert not removed(cache, follower, database, "ALTER TYPE plan ADD VALUE 'pro'", "user:1")
+    assert removed(cache, follower, database, "ALTER TYPE plan RENAME VALUE 'free' TO 'basic'", "user:1")
+
+
+@pytest.mark.parametrize(
+    ("schema", "expected"),
+    [
+        (
+            "CREATE TABLE t (id int PRIMARY KEY, x int); ALTER PUBLICATION cacheservice ADD TABLE t",
+            "t:1 x:1 x:2",
+        ),
+        ("CREATE TABLE t (id int, x bool PRIMARY KEY); ALTER PUBLICATION cacheservice ADD TABLE t", ALL_OF_T),
+        ("CREATE TABLE t (id int PRIMARY KEY, x int)", ALL_OF_T),
+        ("CREATE UNLOGGED TABLE t (id int PRIMARY KEY, x int)", ALL_OF_T),
+    ],
+)
+def test_a_table_with_a_problem_is_invalidated_more_and_stops_no_other(
+    database: Postgres, cache: SyncClient, follow: Follow, schema: str, expected: str
+) -> None:
+    database.sql(f"{schema}; INSERT INTO t VALUES (1, '1')")
+    follower = follow(USERS + 'tables.t.keys = ["t:{id}", "x:{x}"]')
+    statement = "DELETE FROM t; INSERT INTO users VALUES (1)"
+    assert removed(cache, follower, database, statement, f"{ALL_OF_T} user:1 user:2") == f"{expected} user:1"
+    assert follower.metric("problems") == 1
+
+
+def test_a_gap_is_flushed_gradually_and_counts_as_lag_for_all_followers(
+    cache: SyncClient, follow: Follow
+) -> None:
+    keys = dict.fromkeys((f"slow:{number}" for number in range(100)), b"old")
+    cache.set_many(keys)
+    for expected_flushes in (1, 0):
+        mapping = 'tables.users = {keys = ["slow:{id}"], gradual_flush_seconds = 3600}'
+        follower = follow(mapping, wait=False, checkpoint_ttl=60)
+        follower.wait_ready()
+        follower.tick()
+        follower.tick()
+        assert follower.metric("flushes_total", reason="gap") == expected_flushes
+        assert follower.metric("lag_seconds") == float("inf")
+    assert cache.get_many(keys)
+
+
+def test_the_wait_for_a_slot_names_the_process(
+    database: Postgres, follow: Follow, caplog: pytest.LogCaptureFixture
+) -> None:
+    with closing(database.connect()) as forgotten:
+        forgotten.cursor().execute("BEGIN; INSERT INTO users VALUES (1)")
+        follower = follow(wait=False)
+        statement = f"pg_terminate_backend({forgotten.get_backend_pid()})"
+        wait_until(lambda: statement in caplog.text, "the explanation")
+        assert statement in str(source_of(database.url).other_problems([])[0])
+    follower.catch_up()
 
 
 def test_a_write_that_precedes_the_publication_and_commits_later(
@@ -280,12 +286,12 @@ def test_neither_an_old_checkpoint_nor_another_newcomer_closes_a_gap(
     follow(checkpoint_ttl=60).close()
     cache.set("user:1", b"old")
     database.sql("INSERT INTO users VALUES (1)")
-    followers = [follow(wait=False), follow(wait=False)]
-    for follower in followers * 5:
+    newcomers = [follow(wait=False), follow(wait=False)]
+    for follower in newcomers * 5:
         follower.tick()
         assert not follower.status.is_ready
     cache.invalidate_prefix(CHECKPOINT_PREFIX)
-    followers[0].catch_up()
+    newcomers[0].catch_up()
     assert cache.get("user:1") is None
 
 
@@ -356,19 +362,25 @@ def test_an_open_transaction_cannot_make_the_slot_fill_the_disk(database: Postgr
 
 
 def test_a_follower_in_another_region_closes_no_gap(database: Postgres) -> None:
-    config = Config(parse_mapping(USERS), interval=0.05)
     local = {"user": {"regions": "local"}}
     with (
         ProcessRegions(["eu", "us"], cluster_id="same", regions_default="copy", namespaces=local) as regions,
         SyncClient(regions["eu"].addresses, timeout=30) as eu,
         SyncClient(regions["us"].addresses, timeout=30) as us,
-        closing(Running(database.url, regions["us"].addresses[0], config)) as distant,
+        closing(Running(database.url, regions["us"].addresses[0])) as distant,
     ):
         eu.set("user:1", b"old")
         database.sql("INSERT INTO users VALUES (1, 7)")
         distant.catch_up()
         us.set("marker", b"1")
         wait_until(lambda: eu.get("marker"), "the regions to be in contact")
-        with closing(Running(database.url, regions["eu"].addresses[0], config)) as nearby:
+        with closing(Running(database.url, regions["eu"].addresses[0])) as nearby:
             nearby.catch_up()
         assert eu.get("user:1") is None
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_histories(
+    database: Postgres, cache: SyncClient, follow: Follow, caplog: pytest.LogCaptureFixture, seed: int
+) -> None:
+    check_history(seed, database, cache, follow, caplog)

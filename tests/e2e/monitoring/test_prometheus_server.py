@@ -152,7 +152,7 @@ def follower(
 ) -> Iterator[FollowerProcess]:
     require_postgres()
     mapping = tmp_path_factory.mktemp("follower") / "follow.toml"
-    mapping.write_text('tables.users.keys = ["user:{id}"]')
+    mapping.write_text('tables.users = {keys = ["user:{id}"], gradual_flush_seconds = 0}')
     flags = flags_of(authority.issue(mapping.parent, "follow.test"))
     with Postgres() as database:
         database.sql("CREATE TABLE users (id int PRIMARY KEY)")

@@ -17,7 +17,8 @@ class Column(NamedTuple):
     quoted: str
     type: str
     """The name of the type's output function without "out", which for a domain is that of its base type."""
-    is_generated: bool
+    generated: str
+    """pg_attribute.attgenerated: "s" is stored, "v" is virtual, and empty is not generated."""
     is_fixed_size: bool
     is_not_null: bool
     is_identity: bool
@@ -25,7 +26,11 @@ class Column(NamedTuple):
     is_listed: bool
     """False if the publication has a column list without it."""
     version: str
-    """Changes with the column's definition, and with the labels of its enum."""
+    """Changes with the column's definition."""
+    origin: str
+    """Changes if the name comes to stand for another column or expression."""
+    labels: list[str]
+    """Those of its enum, each with its OID."""
 
 
 class Definition(NamedTuple):
@@ -45,18 +50,27 @@ class Definition(NamedTuple):
     published_by: list[str]
     """The catalog rows that publish it. They differ after it was removed and added again."""
     publication_version: str | None
+    publishes_generated: bool
+    """Whether the publication has publish_generated_columns."""
+    is_elsewhere_without_generated: bool
+    """Whether another publication, which lacks that option, publishes its updates or deletes."""
+    file: int
+    attachment: str | None
+    """Changes when it is detached and attached again."""
+    was_created_as_partition: bool
+    """If so, each of its rows went through the stream."""
     columns: dict[str, Column]
 
 
 _QUERY = """
-WITH RECURSIVE tree(number, oid, lineage, schemas, depth) AS (
-    SELECT number, c.oid, ARRAY[c.oid], ARRAY[n.oid], 0
+WITH RECURSIVE tree(number, oid, lineage, schemas, depth, attachment) AS (
+    SELECT number, c.oid, ARRAY[c.oid], ARRAY[n.oid], 0, NULL::text
     FROM unnest(%s::name[], %s::name[]) WITH ORDINALITY mapped(schema, name, number)
     JOIN pg_namespace n ON nspname = schema
     JOIN pg_class c ON relnamespace = n.oid AND relname = name
   UNION ALL
     SELECT number, c.oid, CASE WHEN relispartition THEN lineage END || c.oid,
-        CASE WHEN relispartition THEN schemas END || relnamespace, depth + 1
+        CASE WHEN relispartition THEN schemas END || relnamespace, depth + 1, pg_inherits.xmin::text
     FROM tree JOIN pg_inherits ON inhparent = tree.oid AND NOT inhdetachpending
     JOIN pg_class c ON c.oid = inhrelid
 )
@@ -71,16 +85,35 @@ SELECT number, c.oid, relnamespace::regnamespace || '.' || quote_ident(relname) 
         UNION SELECT oid::text FROM pg_publication_namespace WHERE pnpubid = p.oid AND pnnspid = ANY(schemas)
         UNION SELECT p.oid::text WHERE puballtables ORDER BY 1
     ) AS published_by,
-    p.xmin::text,
+    p.xmin::text, (to_jsonb(p) ->> 'pubgencols' = 's') IS TRUE AS publishes_generated,
+    EXISTS (
+        SELECT FROM pg_publication o
+        WHERE o.oid IS DISTINCT FROM p.oid AND (o.pubupdate OR o.pubdelete)
+        AND to_jsonb(o) ->> 'pubgencols' <> 's'
+        AND (o.puballtables
+            OR o.oid IN (SELECT prpubid FROM pg_publication_rel WHERE prrelid = ANY(lineage))
+            OR o.oid IN (SELECT pnpubid FROM pg_publication_namespace WHERE pnnspid = ANY(schemas)))
+    ) AS is_elsewhere,
+    relfilenode, attachment,
+    -- ATTACH PARTITION updates each column's row, but not those of the system columns.
+    relispartition AND relfilenode IN (0, c.oid) AND EXISTS (
+        SELECT FROM pg_attribute system JOIN pg_attribute own USING (attrelid)
+        WHERE attrelid = c.oid AND system.attnum = -1 AND own.attnum > 0 AND NOT own.attisdropped
+            AND own.xmin = system.xmin AND own.cmin = system.cmin
+    ) AS was_created_as_partition,
     (
         SELECT json_object_agg(attname, json_build_array(
-            quote_ident(attname), regexp_replace(typoutput::text, '_?out$', ''), attgenerated <> '',
+            quote_ident(attname), regexp_replace(typoutput::text, '_?out$', ''), attgenerated,
             attlen > 0, attnotnull, relreplident = 'f' OR (attnum = ANY(indkey[0:indnkeyatts - 1])) IS TRUE,
             r.prattrs IS NULL OR attnum = ANY(r.prattrs),
-            concat(a.xmin, (
-                SELECT ' ' || sum(e.xmin::text::bigint) FROM pg_enum e
-                WHERE enumtypid IN (t.oid, typelem, typbasetype)
-            ))
+            a.xmin::text,
+            concat(attnum, ' ', CASE WHEN attgenerated <> '' THEN (
+                SELECT oid FROM pg_attrdef WHERE adrelid = attrelid AND adnum = attnum
+            ) END),
+            CASE WHEN depth = 0 THEN ARRAY(
+                SELECT e.oid || ' ' || enumlabel FROM pg_enum e
+                WHERE enumtypid IN (t.oid, typelem, typbasetype) ORDER BY 1
+            ) ELSE '{}' END
         ) ORDER BY attnum)
         FROM pg_attribute a JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0
     ) AS columns
@@ -91,6 +124,40 @@ LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid AND indimmediate
     AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END
 ORDER BY depth, c.oid
 """
+
+_FINGERPRINTS = """
+WITH RECURSIVE tree(number, oid, has_children, version) AS (
+    SELECT number, c.oid, relhassubclass, concat_ws(' ', c.xmin, (
+        SELECT string_agg(concat_ws(' ', a.xmin, ARRAY(
+            SELECT e.xmin::text FROM pg_enum e WHERE enumtypid IN (t.oid, typelem, typbasetype) ORDER BY e.oid
+        ), (SELECT oid FROM pg_attrdef WHERE adrelid = attrelid AND adnum = attnum)), ' ' ORDER BY attnum)
+        FROM pg_attribute a JOIN pg_type t ON t.oid = atttypid WHERE attrelid = c.oid AND attnum > 0
+    ))
+    FROM unnest(%s::name[], %s::name[]) WITH ORDINALITY mapped(schema, name, number)
+    JOIN pg_namespace n ON nspname = schema
+    JOIN pg_class c ON relnamespace = n.oid AND relname = name
+  UNION ALL
+    SELECT number, c.oid, relhassubclass, concat_ws(' ', c.xmin, i.xmin)
+    FROM tree JOIN pg_inherits i ON inhparent = tree.oid JOIN pg_class c ON c.oid = inhrelid
+    WHERE has_children
+)
+SELECT number, concat_ws(
+    ' ', sum(hashtextextended(concat_ws(' ', tree.oid, version, x.xmin), 0)),
+    (
+        SELECT sum(hashtextextended(concat_ws(' ', oid, version), 0)) FROM (
+            SELECT oid, xmin FROM pg_publication UNION ALL SELECT oid, xmin FROM pg_publication_rel
+            UNION ALL SELECT oid, xmin FROM pg_publication_namespace
+        ) publications(oid, version)
+    )
+)
+FROM tree LEFT JOIN pg_index x ON indrelid = tree.oid AND (indisprimary OR indisreplident) GROUP BY number
+"""
+
+
+def read_fingerprints(database: Database, tables: Sequence[Table]) -> dict[Table, str]:
+    """Returns texts that change with the tables' definitions, without reading the columns of partitions."""
+    rows = database.query(_FINGERPRINTS, [table.schema for table in tables], [table.name for table in tables])
+    return dict.fromkeys(tables, "") | {tables[number - 1]: text for number, text in rows}
 
 
 def read_catalog(

@@ -9,18 +9,29 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 from cacheservice.tools.follow.mapping import Field, Table
 from cacheservice.tools.follow.postgres.catalog import Definition
 from cacheservice.tools.follow.postgres.database import Database
+from cacheservice.tools.follow.problems import Problem, brace_problems, fields_of, misfit
 
-_TYPES: Final = {
-    "": {"int2", "int4", "int8", "text", "varchar", "uuid", "date", "enum"},
-    "hex": {"uuid", "bytea"},
-    "date": {"date", "timestamp", "timestamptz"},
-}
-"""The types that a format accepts. Without a format, those that all languages print as PostgreSQL does."""
+_CHECKS_GENERATED: Final = 180_000
+"""From this version on, a generated column in the replica identity must be published."""
+_GENERATED: Final = "(publish_generated_columns = stored)"
+_GENERATED_HAZARD: Final = "other subscribers of the publication then get generated columns, too"
+_FULL_HAZARD: Final = (
+    "the WAL then holds each old row, and new partitions do not inherit the setting. From PostgreSQL 18 on, "
+    "a generated column that is not published makes UPDATE and DELETE fail: go back to REPLICA IDENTITY "
+    "DEFAULT before you add one, or upgrade with one"
+)
+_INDEX_HAZARD: Final = (
+    "if a migration drops this index or one of its columns, UPDATE and DELETE fail: go back to REPLICA "
+    "IDENTITY DEFAULT first"
+)
+_PUBLISH_HAZARD: Final = (
+    "if a migration drops the primary key of a published table, UPDATE and DELETE can fail"
+)
 _OWN_PUBLICATION: Final = "name a new publication with --publication"
 _LOCK_TIMEOUT: Final = "SET lock_timeout = '1s'"
 """While ALTER TABLE waits for its lock, all other statements on the table wait behind it."""
@@ -38,14 +49,34 @@ _ROLE: Final = """
 SELECT rolname FROM pg_roles WHERE rolname = session_user AND NOT rolsuper AND NOT rolreplication
     AND pg_has_role(to_regrole('rds_replication'), 'member') IS NOT TRUE
 """
+_TRANSACTION: Final = """
+SELECT NULL::int AS pid, gid, owner AS role, database, NULL AS application, NULL AS event
+FROM pg_prepared_xacts WHERE transaction = %s::text::xid
+UNION ALL
+SELECT pid, NULL, usename, datname, application_name, wait_event
+FROM pg_locks JOIN pg_stat_activity USING (pid)
+WHERE transactionid = %s::text::xid AND granted
+"""
 
 
-class Problem(NamedTuple):
-    text: str
-    statements: tuple[str, ...] = ()
-
-    def __str__(self) -> str:
-        return self.text + "".join(f"\n    {statement};" for statement in self.statements)
+def transaction_problem(database: Database, xid: int, waiter: str) -> Problem:
+    """Says who runs a transaction, and how to end it."""
+    text = f"{waiter} for transaction {xid}"
+    for pid, gid, role, name, application, event in database.query(_TRANSACTION, xid, xid):
+        if pid is None:
+            literal = "'" + gid.replace("'", "''") + "'"
+            return Problem(
+                f"{text}, which {role} has prepared; end it in the database {name}",
+                (f"ROLLBACK PREPARED {literal}",),
+                "that discards its changes; its transaction manager may need COMMIT PREPARED instead",
+            )
+        state = ", which waits for a synchronous standby" if event == "SyncRep" else ""
+        return Problem(
+            f"{text} of process {pid} (role {role}, database {name}, application {application!r}){state}",
+            (f"SELECT pg_terminate_backend({pid})",),
+            "that rolls an open transaction back, and completes a waiting commit without its standby",
+        )
+    return Problem(text)
 
 
 def access_problems(database: Database) -> Iterator[Problem]:
@@ -67,27 +98,50 @@ def server_problems(database: Database, publication: str) -> Iterator[Problem]:
     if names & {"*", name.lower()}:
         yield Problem("synchronous_standby_names would count the follower as a standby; list yours by name")
     if publishes_all is None:
-        yield Problem(
-            f"there is no publication {publication}", (f"CREATE PUBLICATION {_quoted(publication)}",)
-        )
+        options = f" WITH {_GENERATED}" if database.version >= _CHECKS_GENERATED else ""
+        create = f"CREATE PUBLICATION {_quoted(publication)}{options}"
+        yield Problem(f"there is no publication {publication}", (create,))
     elif not publishes_all:
         yield Problem(f"the publication {publication} omits some kinds of changes; {_OWN_PUBLICATION}")
 
 
-def table_problems(table: Table, tree: list[Definition], publication: str) -> list[Problem]:
+def table_problems(table: Table, tree: list[Definition], publication: str, version: int) -> list[Problem]:
     """Returns the problems of the first step that has any: mapping, replica identity, publication."""
     if not tree:
         return [Problem(f"there is no table {table}")]
+    if problems := [
+        *map(Problem, _mapping_problems(table, tree)),
+        *brace_problems(table, [*tree[0].columns]),
+    ]:
+        return problems
     leaves = [each for each in tree if each.kind == "r"]
-    return (
-        [Problem(text) for text in _mapping_problems(table, tree)]
-        or [problem for leaf in leaves for problem in _identity_problems(table, leaf)]
-        or list(_publication_problems(tree, publication))
+    problems = [each for leaf in leaves for each in _identity_problems(table, leaf, publication, version)]
+    if all(each.is_note for each in problems):
+        problems += _publication_problems(tree, publication, version)
+    return problems
+
+
+def is_streamed(tree: list[Definition]) -> bool:
+    """Whether each change of the table's rows leads to a message."""
+    return not any(
+        each.kind not in "rp"
+        or not each.is_logged
+        or each.has_row_filter
+        or (each.kind == "r" and not each.published_by)
+        or (each.is_via_root and each.is_partition)
+        for each in tree
     )
 
 
+def spellable_columns(table: Table, tree: list[Definition]) -> set[str]:
+    """Returns the mapped columns, except those whose types do not fit their formats."""
+    columns = tree[0].columns if tree else {}
+    fields = [field for field in fields_of(table) if field.column in columns]
+    return table.columns - {field.column for field in fields if misfit(field, columns[field.column].type)}
+
+
 def _mapping_problems(table: Table, tree: list[Definition]) -> Iterator[str]:
-    root = tree[0]
+    root, mapped = tree[0], table.columns
     if root.is_partition:
         yield f"{table} is a partition; map the partitioned table"
     if root.kind == "p" and root.is_via_root:
@@ -95,29 +149,23 @@ def _mapping_problems(table: Table, tree: list[Definition]) -> Iterator[str]:
     for each in tree:
         if each.kind not in "rp" or not each.is_logged:
             yield f"{each.quoted} is not an ordinary, logged table, so its changes are not streamed"
-        if each.has_row_filter or any(not c.is_listed for n, c in each.columns.items() if n in table.columns):
+        if each.has_row_filter or any(not c.is_listed for n, c in each.columns.items() if n in mapped):
             yield f"the publication omits rows or mapped columns of {each.quoted}; {_OWN_PUBLICATION}"
-    for template in table.templates:
-        for field in template.fields:
-            yield from _field_problems(field, root)
-        for name in root.columns:
-            if any("{" + name + "}" in literal for literal in template.literals):
-                yield f"{table}: " + "{{NAME}} is fixed text; a hash tag is {{{NAME}}}".replace("NAME", name)
+    for field in fields_of(table):
+        yield from _field_problems(field, root)
 
 
 def _field_problems(field: Field, table: Definition) -> Iterator[str]:
     column = table.columns.get(field.column)
-    types = {"bool"} if "/" in field.format else _TYPES.get(field.format)
     if column is None:
         yield f"{table.quoted} has no column {field.column}"
-    elif column.is_generated:
+    elif column.generated:
         yield f"{table.quoted}.{column.quoted} is generated; use the columns that it is computed from"
-    elif types and column.type not in types:
-        example = f"{{{field.column}:{'True/False' if column.type == 'bool' else 'text'}}}"
-        yield f"{table.quoted}.{column.quoted} is {column.type}; say how your keys spell it, as in {example}"
+    elif advice := misfit(field, column.type):
+        yield f"{table.quoted}.{column.quoted} is {column.type}; {advice}"
 
 
-def _identity_problems(table: Table, leaf: Definition) -> Iterator[Problem]:
+def _identity_problems(table: Table, leaf: Definition, publication: str, version: int) -> Iterator[Problem]:
     identity = {name for name, column in leaf.columns.items() if column.is_identity}
     missing = table.columns - identity
     if identity and not missing:
@@ -126,32 +174,56 @@ def _identity_problems(table: Table, leaf: Definition) -> Iterator[Problem]:
     text = f"the replica identity of {leaf.quoted} {lack}"
     alter = f"ALTER TABLE {leaf.quoted} REPLICA IDENTITY"
     needed = [column for name, column in leaf.columns.items() if name in identity | missing]
+    generated = {column.generated for column in leaf.columns.values() if column.generated}
+    full = Problem(text, (_LOCK_TIMEOUT, f"{alter} FULL"), _FULL_HAZARD)
     if leaf.has_column_list:
-        yield Problem(f"{text}; widening it can stop writes, because a publication has a column list")
-    elif not any(column.is_generated for column in leaf.columns.values()):
-        yield Problem(text, (_LOCK_TIMEOUT, f"{alter} FULL"))
+        yield _narrow_identity(table, text, identity, "a publication has a column list")
+    elif not generated:
+        yield full
     # A long value would not fit into the index, and could no longer be written.
-    elif identity and all(c.is_not_null and not c.is_generated and c.is_fixed_size for c in needed):
+    elif identity and all(c.is_not_null and not c.generated and c.is_fixed_size for c in needed):
         columns = ", ".join(column.quoted for column in needed)
         index = f"replica_identity_{zlib.crc32(f'{leaf.quoted} {columns}'.encode()):08x}"
         create = f"CREATE UNIQUE INDEX CONCURRENTLY {index} ON {leaf.quoted} ({columns})"
-        yield Problem(text, ("RESET lock_timeout", create, _LOCK_TIMEOUT, f"{alter} USING INDEX {index}"))
+        statements = ("RESET lock_timeout", create, _LOCK_TIMEOUT, f"{alter} USING INDEX {index}")
+        yield Problem(text, statements, _INDEX_HAZARD)
+    elif version >= _CHECKS_GENERATED and ("v" in generated or leaf.is_elsewhere_without_generated):
+        yield _narrow_identity(table, text, identity, "a generated column cannot be published")
+    elif version < _CHECKS_GENERATED or leaf.publishes_generated or leaf.publication_version is None:
+        yield full
     else:
-        yield Problem(f"{text}; FULL can stop writes because of a generated column, so use a unique index")
+        both = f"DO $$ BEGIN ALTER PUBLICATION {_quoted(publication)} SET {_GENERATED}; {alter} FULL; END $$"
+        yield Problem(text, (_LOCK_TIMEOUT, both), f"{_GENERATED_HAZARD}; {_FULL_HAZARD}")
 
 
-def _publication_problems(tree: list[Definition], publication: str) -> Iterator[Problem]:
+def _narrow_identity(table: Table, text: str, identity: set[str], obstacle: str) -> Problem:
+    text = f"{text}, and FULL would stop writes, because {obstacle}"
+    if not identity:
+        return Problem(f"{text}; give it a primary key")
+    inexact = [each for each in table.templates if any(field.column not in identity for field in each.fields)]
+    prefixes = " ".join(sorted({prefix for each in inexact for prefix in table.prefixes_of(each)}))
+    return Problem(f"{text}. So each UPDATE and DELETE invalidates all keys under {prefixes}", is_note=True)
+
+
+def _publication_problems(tree: list[Definition], publication: str, version: int) -> Iterator[Problem]:
     if all(each.published_by for each in tree if each.kind == "r"):
         return
-    root = tree[0]
+    root, alter = tree[0], f"ALTER PUBLICATION {_quoted(publication)}"
     text = f"{root.quoted} is not in the publication {publication}"
-    if any(column.is_identity and column.is_generated for each in tree for column in each.columns.values()):
-        yield Problem(f"{text}; adding it can stop writes, as its replica identity has a generated column")
+    generated = {c.generated for each in tree for c in each.columns.values() if c.is_identity}
+    if version < _CHECKS_GENERATED:
+        generated.clear()
+    if "v" in generated:
+        text += "; adding it would stop writes, as its replica identity has a virtual column"
+        yield Problem(f"{text}. Give it a primary key, and REPLICA IDENTITY DEFAULT")
+    elif "s" in generated and root.publication_version and not root.publishes_generated:
+        text += ", which must first publish the generated column of its replica identity"
+        yield Problem(text, (f"{alter} SET {_GENERATED}",), _GENERATED_HAZARD)
     elif root.kind == "p" and not root.has_primary_key:
         yield Problem(f"{text}; give it a primary key first, or new partitions will refuse updates")
     else:
         names = ", ".join(f"ONLY {t.quoted}" for t in tree if not t.published_by and not t.is_partition)
-        yield Problem(text, (f"ALTER PUBLICATION {_quoted(publication)} ADD TABLE {names}",))
+        yield Problem(text, (f"{alter} ADD TABLE {names}",), _PUBLISH_HAZARD)
 
 
 def _quoted(name: str) -> str:

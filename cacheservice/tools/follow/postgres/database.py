@@ -7,12 +7,15 @@ import re
 import secrets
 import select
 from typing import Any, Final
+from urllib.parse import quote, urlencode
 
 import psycopg2
+from psycopg2.errors import LockNotAvailable
 from psycopg2.extensions import parse_dsn, quote_ident
 from psycopg2.extras import LogicalReplicationConnection, NamedTupleCursor
 
-from cacheservice.tools.follow.postgres.transactions import Snapshot
+from cacheservice.tools.follow.postgres.backlog import Snapshot
+from cacheservice.tools.follow.urls import parse_options
 
 _DEFAULTS: Final = {
     "application_name": "cacheservice_follow",
@@ -34,12 +37,43 @@ _TIMEOUTS: Final = ("wal_sender", "idle_session", "idle_in_transaction_session",
 """One for each state of a session, so that the server itself drops the slot of a follower that hangs."""
 
 
+def libpq_url(url: str) -> tuple[str, str]:
+    """Translates a URL of Django, SQLAlchemy or Prisma. Also returns the schema that it names."""
+    match = re.fullmatch(r"(?s)(?:postgres(?:ql)?|pgsql|psql|postgis|timescale(?:gis)?)(\+\w+)?://(.*)", url)
+    if not match:
+        return url, "public"
+    address, _, query = match[2].partition("?")
+    if "@" in query:  # A password with a question mark, which connection_parameters refuses.
+        return f"postgres://{match[2]}", "public"
+    pairs = parse_options(query.replace("+", "%20") if match[1] else query)
+    options = dict(pairs)
+    schema = options.pop("schema", None) or options.pop("currentSchema", None) or "public"
+    if (ssl := options.pop("ssl", None)) is not None:
+        options.setdefault("sslmode", {"true": "require", "false": "disable"}.get(ssl.lower(), ssl))
+    if (
+        "sslcert" in options
+        and "sslkey" not in options
+        and ("sslaccept" in options or "schema" in dict(pairs))
+    ):
+        options["sslrootcert"] = options.pop("sslcert")  # What Prisma means by it.
+    if options.pop("sslaccept", None) == "strict":
+        options |= {"sslmode": "verify-full", "sslrootcert": options.get("sslrootcert", "system")}
+    hosts = [re.fullmatch(r"(?s)([^:]*):(\d+)|.*", value) for name, value in pairs if name == "host"]
+    if len(hosts) > 1 or any(each and each[2] for each in hosts):  # SQLAlchemy's host=a:5432&host=b:5432.
+        options["host"] = ",".join(each[1] or each[0] for each in hosts if each)
+        options.setdefault("port", ",".join(each[2] or "" for each in hosts if each))
+    return f"postgres://{address.replace(' ', '%20')}?{urlencode(options, quote_via=quote)}", schema
+
+
 def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
     """Parses a libpq URL or connection string. The ValueError never quotes it, unlike libpq's errors.
 
     After `timeout` seconds without progress, the server ends the statement or the connection.
     """
-    invalid = ValueError("expected postgres://USER@HOST:PORT/DATABASE; percent-encode any other @, / and %")
+    invalid = ValueError(
+        "expected postgres://USER@HOST:PORT/DATABASE with options of libpq, or mysql://...; "
+        "percent-encode any other @, / and %"
+    )
     try:
         given = parse_dsn(url)
     except (psycopg2.Error, ValueError):
@@ -54,13 +88,8 @@ def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
     return {**_DEFAULTS, **given, **_REQUIRED, "options": options}
 
 
-def describe(error: Exception) -> str:
-    """Returns an error's message on one line."""
-    return " ".join(str(error).split())
-
-
 class Database:
-    """A connection for queries. It reads only system catalogs, and locks none of the application's tables."""
+    """A connection for queries. It reads only system catalogs, and waits for no lock on a table."""
 
     def __init__(self, parameters: dict[str, Any]) -> None:
         self._connection = psycopg2.connect(**parameters)
@@ -82,6 +111,18 @@ class Database:
     def running_xids(self) -> list[int]:
         rows = self.query("SELECT transactionid FROM pg_locks WHERE locktype = 'transactionid' AND granted")
         return [int(xid) for (xid,) in rows]
+
+    def are_empty(self, oids: list[int]) -> bool:
+        """Whether the tables have no pages. False if one of them is locked, or gone."""
+        try:
+            [(answer,)] = self.query(
+                "SET LOCAL lock_timeout = '100ms';"
+                " SELECT bool_and(pg_relation_size(oid) IS NOT DISTINCT FROM 0) FROM unnest(%s::oid[]) oid",
+                oids,
+            )
+        except LockNotAvailable:
+            return False
+        return answer is not False
 
     def writer_xids(self, oids: list[int]) -> list[int]:
         """Returns the open transactions that may have written to these tables."""

@@ -7,8 +7,7 @@ from contextlib import suppress
 from struct import unpack_from
 from typing import NamedTuple
 
-Row = dict[str, str | None]
-"""Values in text form by column; None is NULL. A column whose value is unknown is absent."""
+from cacheservice.tools.follow.transactions import Row
 
 
 class Relation(NamedTuple):

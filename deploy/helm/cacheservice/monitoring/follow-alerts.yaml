@@ -3,24 +3,24 @@ groups:
   - name: cacheservice-follow
     rules:
       - alert: CacheserviceFollowLags
-        # One follower is enough. One that has just started has a small lag, but is not ready.
+        # One follower is enough.
         expr: >
           absent(cacheservice_follow_lag_seconds{job="follow"} < 10 and cacheservice_follow_ready{job="follow"} == 1)
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No follower is within 10 seconds of PostgreSQL
+          summary: No follower is within 10 seconds of the database
           description: The cache serves rows that have changed. Read the followers' logs.
-          runbook_url: docs/operations/runbook.md#changes-in-postgresql-are-not-followed
+          runbook_url: docs/operations/runbook.md#changes-in-the-database-are-not-followed
 
       - alert: CacheserviceFollowIncomplete
         expr: max by (job) (cacheservice_follow_problems{job="follow"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A mapped table can no longer be followed
-          description: Its definition or the publication has changed. The followers' logs say what to do.
-          runbook_url: docs/operations/runbook.md#changes-in-postgresql-are-not-followed
+          summary: A mapped table cannot be followed exactly
+          description: It is flushed instead. The followers' logs say what to do.
+          runbook_url: docs/operations/runbook.md#changes-in-the-database-are-not-followed
 
       - alert: CacheserviceFollowFlushesOften
         expr: max by (job, reason) (changes(cacheservice_follow_flushes_total{job="follow"}[30m])) > 5
@@ -28,4 +28,4 @@ groups:
         annotations:
           summary: "All entries of a table are invalidated again and again ({{ $labels.reason }})"
           description: Each time, they are loaded from the database again.
-          runbook_url: docs/operations/runbook.md#changes-in-postgresql-are-not-followed
+          runbook_url: docs/operations/runbook.md#changes-in-the-database-are-not-followed

@@ -11,7 +11,7 @@ metadata:
 data:
   follow.toml: {{ required "follow.mapping is required" $follow.mapping | quote }}
 ---
-# Invalidates entries from PostgreSQL's change stream; see docs/guides/postgres.md.
+# Invalidates entries from a database's log; see docs/guides/follow.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -71,7 +71,7 @@ spec:
           volumeMounts:
             - {name: mapping, mountPath: /follow, readOnly: true}
             {{- if $follow.filesSecret }}
-            - {name: postgres, mountPath: /postgres, readOnly: true}
+            - {name: database, mountPath: /database, readOnly: true}
             {{- end }}
             {{- if .Values.tls.enabled }}
             - {name: tls, mountPath: /tls, readOnly: true}
@@ -80,7 +80,7 @@ spec:
         - name: mapping
           configMap: {name: {{ $name }}}
         {{- with $follow.filesSecret }}
-        - name: postgres
+        - name: database
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
         {{- if .Values.tls.enabled }}

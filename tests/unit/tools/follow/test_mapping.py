@@ -15,6 +15,7 @@ from cacheservice.tools.follow.mapping import parse_mapping
         ("", "one or more sections"),
         ("[tables.t]", "tables.t: keys or tags"),
         ("tables.shop.t.keys = ['a']", "a schema is given as"),
+        ("gradual_flush_seconds = 0.5\ntables.t.keys = ['a']", "an integer from 0"),
         ("tables.t.keys = 'a'", "keys must be a list"),
         ("tables.t.keys = ['{id}:a']", "begin with fixed text"),
         ("tables.t.keys = ['{{{id}}}:a']", "begin with fixed text"),

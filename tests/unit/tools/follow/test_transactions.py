@@ -4,7 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.tools.follow.mapping import parse_mapping
-from cacheservice.tools.follow.postgres.transactions import MAX_BYTES, Snapshot, Transaction
+from cacheservice.tools.follow.postgres.backlog import Snapshot
+from cacheservice.tools.follow.transactions import MAX_BYTES, Transaction
 
 
 @given(st.integers(2**32 - 8, 2**32 + 8), st.sets(st.integers(1, 9)))
@@ -19,7 +20,7 @@ def test_a_large_transaction_flushes_only_its_largest_table() -> None:
     large, small = parse_mapping(
         "\n".join(f"tables.{name} = {{tags = ['{{id}}'], tagged_prefixes = ['p']}}" for name in "ab")
     )
-    transaction = Transaction(1, 1)
+    transaction = Transaction()
     for number in range(16_400):
         transaction.add(large if number < 16_300 else small, [{"id": str(number)}])
         assert transaction.size <= MAX_BYTES

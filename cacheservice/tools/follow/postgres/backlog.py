@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.postgres import pgoutput
+from cacheservice.tools.follow.transactions import MAX_BYTES, Transaction
 
-MAX_BYTES: Final = 16 * 1024 * 1024
-"""Budget of one transaction, and of the committed ones together."""
-_TRANSACTION_BYTES: Final = 1024
-_KEY_BYTES: Final = 128
-_TAG_BYTES: Final = 1024
-"""More than a tag's memory here, because every node keeps a range tombstone for it."""
+_MAX_HELD_BYTES: Final = MAX_BYTES // 4
+_MESSAGE_BYTES: Final = 128
 _XIDS: Final = 2**32
 
 
@@ -36,49 +31,26 @@ class Snapshot(NamedTuple):
         return (xid - self.xmax) % _XIDS >= _XIDS // 2 and xid not in self.running
 
 
-@dataclass(slots=True)
-class Names:
-    """Keys and tags to invalidate."""
-
-    keys: set[str] = field(default_factory=set)
-    tags: set[str] = field(default_factory=set)
-    size: int = 0
-
-    def add(self, name: str, *, is_tag: bool) -> None:
-        names = self.tags if is_tag else self.keys
-        if name not in names:
-            names.add(name)
-            self.size += _TAG_BYTES if is_tag else _KEY_BYTES + len(name) * (1 if name.isascii() else 4)
-
-
-class Transaction:
-    """What one transaction invalidates."""
-
+class Commit(Transaction):
     def __init__(self, lsn: int, xid: int) -> None:
+        super().__init__()
         self.lsn = lsn
         self.xid = xid
-        self.names: defaultdict[Table, Names] = defaultdict(Names)
-        self.flushes: dict[Table, str] = {}
-        """Tables of which all entries are invalidated, each with the reason."""
+        self.held: dict[int, list[tuple[pgoutput.Relation, bytes]] | None] = {}
+        """Messages by the OID of an unknown table, which may be a new partition; None if too many."""
+        self.held_bytes = 0
 
     @property
     def size(self) -> int:
-        return _TRANSACTION_BYTES + sum(names.size for names in self.names.values())
+        return super().size + self.held_bytes
 
-    def add(self, table: Table, rows: list[pgoutput.Row]) -> None:
-        try:
-            for template in table.templates:
-                for row in rows:
-                    for name in template.render(row, table.null):
-                        self.names[table].add(name, is_tag=template.is_tag)
-        except KeyError:
-            self.flush(table, "missing_value")
-        if self.size > MAX_BYTES:
-            self.flush(max(self.names, key=lambda each: self.names[each].size), "large_transaction")
-
-    def flush(self, table: Table, reason: str) -> None:
-        self.flushes[table] = reason
-        self.names.pop(table, None)
+    def hold(self, oid: int, relation: pgoutput.Relation, message: bytes) -> None:
+        messages = self.held.setdefault(oid, [])
+        if messages is None or self.held_bytes + len(message) > _MAX_HELD_BYTES:
+            self.held[oid] = None
+        else:
+            messages.append((relation, message))
+            self.held_bytes += _MESSAGE_BYTES + len(message)
 
 
 class Backlog:
@@ -87,8 +59,11 @@ class Backlog:
     def __init__(self, start: int) -> None:
         self.tables: Mapping[int, list[Table]] = {}
         """Mappings by the OID of a table, or of one of its partitions or children."""
-        self.committed: list[Transaction] = []
-        self._open: Transaction | None = None
+        self.columns: dict[Table, Container[str]] = {}
+        """The mapped columns whose values can be spelled."""
+        self.committed: list[Commit] = []
+        self._open: Commit | None = None
+        self._unmapped: set[int] = set()
         self._relations: dict[int, pgoutput.Relation] = {}
         self._received = start
         self._size = 0
@@ -111,21 +86,18 @@ class Backlog:
     def receive(self, message: bytes) -> None:
         kind = message[:1]
         if kind == b"B":
-            self._open = Transaction(*pgoutput.parse_begin(message))
+            self._open = Commit(*pgoutput.parse_begin(message))
             return
         transaction = self._open
         assert transaction is not None
-        if kind in b"IUD":
-            oid = pgoutput.parse_oid(message)
-            for table in self.tables.get(oid, ()):
-                if table not in transaction.flushes:
-                    transaction.add(table, pgoutput.parse_rows(message, self._relations[oid], table.columns))
-        elif kind == b"R":
+        if kind == b"R":
             self._relations[pgoutput.parse_oid(message)] = pgoutput.parse_relation(message)
-        elif kind == b"T":
-            for oid in pgoutput.parse_truncate(message):
-                for table in self.tables.get(oid, ()):
-                    transaction.flush(table, "truncate")
+        elif kind in b"IUDT":
+            for oid in pgoutput.parse_truncate(message) if kind == b"T" else [pgoutput.parse_oid(message)]:
+                if oid in self.tables:
+                    self._change(transaction, oid, self._relations[oid], message)
+                elif oid not in self._unmapped:
+                    transaction.hold(oid, self._relations[oid], message)
         elif kind == b"C":
             self.committed.append(transaction)
             self._size += transaction.size
@@ -136,9 +108,28 @@ class Backlog:
         for transaction in filter(None, [*self.committed, self._open]):
             transaction.flush(table, "schema_change")
 
-    def take_visible(self, snapshot: Snapshot) -> list[Transaction]:
+    def take_visible(self, snapshot: Snapshot) -> list[Commit]:
         """Removes and returns the transactions that the snapshot sees."""
         visible = [each for each in self.committed if snapshot.sees(each.xid)]
         self.committed = [each for each in self.committed if not snapshot.sees(each.xid)]
         self._size = sum(each.size for each in self.committed)
         return visible
+
+    def release_held(self, transaction: Commit) -> None:
+        """Call it once `tables` stems from a catalog that sees the transaction."""
+        for oid, messages in transaction.held.items():
+            if oid not in self.tables:
+                self._unmapped.add(oid)
+            elif messages is None:
+                for table in self.tables[oid]:
+                    transaction.flush(table, "large_transaction")
+            else:
+                for relation, message in messages:
+                    self._change(transaction, oid, relation, message)
+
+    def _change(self, transaction: Commit, oid: int, relation: pgoutput.Relation, message: bytes) -> None:
+        for table in self.tables[oid]:
+            if message.startswith(b"T"):
+                transaction.flush(table, "truncate")
+            elif table not in transaction.flushes:
+                transaction.add(table, pgoutput.parse_rows(message, relation, self.columns[table]))

@@ -1,0 +1,238 @@
+"""Turns the binary log into invalidations, and holds them until their transactions are visible. No I/O."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from struct import unpack_from
+from typing import Final
+
+from cacheservice.tools.follow.mapping import Table
+from cacheservice.tools.follow.mysql import events, statements
+from cacheservice.tools.follow.mysql.catalog import Catalog, name_of
+from cacheservice.tools.follow.mysql.database import position_of
+from cacheservice.tools.follow.mysql.rows import Image, Layout, to_row
+from cacheservice.tools.follow.mysql.statements import Effect, Name
+from cacheservice.tools.follow.source import CannotFollow
+from cacheservice.tools.follow.transactions import MAX_BYTES, Transaction
+
+_CHECKSUM_BYTES: Final = 4
+_STANDALONE: Final = 1
+"""The flag of a MariaDB GTID for a statement without a COMMIT."""
+_XA_END: Final = re.compile(r"xa (commit|rollback) x '(\w*)' , x '(\w*)'")
+
+_log = logging.getLogger(__name__)
+
+
+class Commit(Transaction):
+    def __init__(self, start: int, gtid: str, *, is_standalone: bool) -> None:
+        super().__init__()
+        self.start = self.end = start
+        self.gtid = gtid
+        self.is_standalone = is_standalone
+        self.xid: bytes | None = None
+        """That of the prepared XA transaction that it commits."""
+        self.changes_catalog = False
+
+
+class Backlog:
+    """The transactions that were received, and not yet taken."""
+
+    def __init__(
+        self, file: str, offset: int, catalog: Catalog, catalog_position: int, *, is_mariadb: bool
+    ) -> None:
+        self.catalog = catalog
+        self.catalog_position = catalog_position
+        """The catalog may already show any statement before it."""
+        self.committed: list[Commit] = []
+        self._file = position_of(file, 0)
+        self._received = self._file + offset
+        self._has_checksums = False
+        self._open: Commit | None = None
+        self._prepared: dict[bytes, Commit] = {}
+        self._table_maps: dict[bytes, tuple[Name, bytes]] = {}
+        self._packed: Iterator[bytes] = iter(())
+        self._layout = lru_cache(1_024)(lambda table_map: Layout(table_map, is_mariadb=is_mariadb))
+        self._logged: set[str] = set()
+        self._size = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Also true behind a migration, whose successors need the new catalog."""
+        return self._size > MAX_BYTES or (bool(self.committed) and self.committed[-1].changes_catalog)
+
+    @property
+    def position(self) -> int:
+        """The position before which every commit has been taken."""
+        oldest = self.committed[0] if self.committed else self._open
+        return oldest.start if oldest else self._received
+
+    def receive(self, read: Callable[[], bytes | None]) -> bool:
+        """Handles one event, if there is any."""
+        if packed := next(self._packed, None):
+            self._handle(packed)
+            return True
+        if (event := read()) is None:
+            return False
+        if event[4] == events.FORMAT:
+            self._has_checksums = bool(event[-_CHECKSUM_BYTES - 1])
+        if self._has_checksums:
+            event = event[:-_CHECKSUM_BYTES]
+        if event[4] == events.ROTATE:
+            self._file = position_of(event[events.HEADER_BYTES + 8 :].decode(), 0)
+        elif event[4] not in events.HEARTBEATS:
+            start = self._received
+            self._received = max(start, self._file + unpack_from("<I", event, 13)[0])
+            if event[4] in (events.GTID, events.TAGGED_GTID, events.MARIADB_GTID):
+                self._begin(event, start)
+            elif event[4] != events.FORMAT:
+                self._handle(event)
+        return True
+
+    def take(self, is_visible: Callable[[Commit], bool]) -> list[Commit]:
+        visible = [each for each in self.committed if is_visible(each)]
+        self.committed = [each for each in self.committed if not is_visible(each)]
+        self._size = sum(each.size for each in self.committed)
+        return visible
+
+    def _begin(self, event: bytes, start: int) -> None:
+        if self._open:  # Its last event was not understood.
+            self._commit(self._open)
+        if event[4] == events.MARIADB_GTID:
+            number, domain, flags = unpack_from("<QIB", event, events.HEADER_BYTES)
+            gtid = f"{domain}-{unpack_from('<I', event, 5)[0]}-{number}"
+            self._open = Commit(start, gtid, is_standalone=bool(flags & _STANDALONE))
+        else:
+            self._open = Commit(start, events.parse_gtid(event), is_standalone=True)
+
+    def _commit(self, transaction: Commit) -> None:
+        transaction.end = self._received
+        self.committed.append(transaction)
+        self._size += transaction.size
+        self._open = None
+        self._table_maps.clear()
+
+    def _handle(self, event: bytes) -> None:
+        kind = event[4]
+        if kind in events.HARMLESS:
+            return
+        if kind == events.ANONYMOUS_GTID:
+            raise CannotFollow("a transaction has no GTID; gtid_mode must be ON")
+        transaction = self._open or Commit(self._received - 1, "", is_standalone=True)
+        if kind == events.TABLE_MAP:
+            schema, table = events.parse_table_name(event)
+            # Without the time and the position, so that it repeats.
+            table_map = bytes(4) + event[4:5] + bytes(14) + event[events.HEADER_BYTES :]
+            self._table_maps[events.table_id(event)] = (schema.lower(), table.lower()), table_map
+        elif kind in events.ROWS and events.table_id(event) in self._table_maps:
+            self._change_rows(transaction, event, *self._table_maps[events.table_id(event)])
+        elif kind == events.XID:
+            self._commit(transaction)
+        elif kind in (events.QUERY, events.COMPRESSED_QUERY):
+            self._query(transaction, *events.parse_query(event))
+        elif kind == events.PAYLOAD:
+            self._packed = events.unpack_payload(event)
+        elif kind == events.XA_PREPARE:
+            self._prepare(transaction, *events.parse_xa_prepare(event))
+        else:
+            self._give_up(transaction, self.catalog.columns, f"an event of type {kind}")
+            if transaction.is_standalone:
+                self._commit(transaction)
+
+    def _change_rows(self, transaction: Commit, event: bytes, name: Name, table_map: bytes) -> None:
+        catalog, kind = self.catalog, event[4]
+        keys = catalog.children.get(name, ())
+        if keys and (kind in events.DELETES or (kind in events.UPDATES and name in catalog.versioned)):
+            _flush(transaction, catalog.cascade(name, None), "cascade")
+        watched = {column for key in keys for column in key.referenced} if kind in events.UPDATES else set()
+        tables = [table for table in catalog.tables.get(name, ()) if table not in transaction.flushes]
+        if not tables and not watched:
+            return
+        try:
+            changes = self._layout(table_map).images(event)
+        except Exception as error:  # The library raises all kinds.
+            self._give_up(transaction, tables, f"rows of {'.'.join(name)} ({type(error).__name__})")
+            changes, tables = [[{}]], []
+        for table in tables:
+            transaction.add(
+                table, [to_row(image, catalog.columns[table]) for each in changes for image in each]
+            )
+        if watched and (
+            changed := frozenset(each for images in changes for each in _changed(images, watched))
+        ):
+            _flush(transaction, catalog.cascade(name, changed), "cascade")
+
+    def _query(self, transaction: Commit, schema: str, statement: str) -> None:
+        words = "begin" if statement == "BEGIN" else statements.words_of(statement)
+        if words == "begin" or words.startswith("xa start "):
+            transaction.is_standalone = False
+            return
+        if words in ("commit", "rollback"):  # A rollback is logged if MyISAM keeps its changes.
+            transaction.is_standalone = True
+        elif match := _XA_END.match(words):
+            xid = bytes.fromhex(match[2] + match[3])
+            prepared = self._prepared.pop(xid, None)
+            if match[1] == "commit" and prepared:
+                transaction.names, transaction.flushes = prepared.names, prepared.flushes
+            elif match[1] == "commit":
+                self._give_up(transaction, self.catalog.columns, "the commit of an earlier XA transaction")
+            transaction.xid, transaction.is_standalone = xid, True
+        elif (effect := statements.effect_of(words, schema)) is statements.UNKNOWN:
+            self._give_up(
+                transaction, self.catalog.columns, f"a statement with {words.partition(' ')[0].upper()}"
+            )
+            transaction.changes_catalog |= transaction.is_standalone
+        else:
+            self._migrate(transaction, effect)
+        if transaction.is_standalone:
+            self._commit(transaction)
+
+    def _migrate(self, transaction: Commit, effect: Effect) -> None:
+        catalog = self.catalog
+        tables = [table for table in catalog.columns if effect.covers(name_of(table))]
+        parents = [name for name in catalog.children if effect.covers(name)]
+        transaction.changes_catalog |= bool(tables or parents)
+        if effect.level >= statements.CHANGES_ROWS:
+            _flush(
+                transaction, tables, "truncate" if effect.level == statements.TRUNCATES else "schema_change"
+            )
+        elif effect.level == statements.CHANGES_COLUMNS:
+            transaction.gradual_flushes |= dict.fromkeys(tables, "column_change")
+        # The rows before it were read with a catalog that may already have lacked a foreign key.
+        if effect.level and not catalog.logs_cascades and self._received <= self.catalog_position:
+            for name in parents:
+                columns = frozenset(each for key in catalog.children[name] for each in key.referenced)
+                tables += catalog.cascade(name, None) | catalog.cascade(name, columns)
+            transaction.gradual_flushes = dict.fromkeys(tables, "gap") | transaction.gradual_flushes
+
+    def _prepare(self, transaction: Commit, is_commit: bool, xid: bytes) -> None:
+        if is_commit:
+            self._commit(transaction)
+            return
+        if sum(each.size for each in self._prepared.values()) > MAX_BYTES:
+            self._prepared.clear()  # Their commits will flush.
+        self._prepared[xid] = transaction
+        self._open = None
+
+    def _give_up(self, transaction: Commit, tables: Iterable[Table], what: str) -> None:
+        _flush(transaction, tables, "unknown_event")
+        if what not in self._logged:
+            self._logged.add(what)
+            _log.warning(
+                "cannot tell which rows are changed by %s, in transaction %s", what, transaction.gtid
+            )
+
+
+def _flush(transaction: Commit, tables: Iterable[Table], reason: str) -> None:
+    for table in tables:
+        transaction.flush(table, reason)
+
+
+def _changed(images: list[Image], columns: set[str]) -> set[str]:
+    """Returns those of the columns, in lower case, that an update may have changed."""
+    old, new = images[0], images[-1]
+    if not old:
+        return columns
+    return columns & {name.lower() for name, value in new.items() if name not in old or old[name] != value}

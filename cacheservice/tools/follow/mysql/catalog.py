@@ -1,0 +1,277 @@
+"""Reads the server's settings and the mapped tables' definitions, and finds their problems."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import pymysql
+
+from cacheservice.tools.follow.mapping import Field, Table
+from cacheservice.tools.follow.mysql.database import Database
+from cacheservice.tools.follow.mysql.statements import Name
+from cacheservice.tools.follow.problems import Problem, brace_problems, fields_of, misfit
+from cacheservice.tools.follow.source import CannotFollow
+
+_TYPES: Final = {
+    **dict.fromkeys(["tinyint", "smallint", "mediumint", "int", "bigint", "year"], "int8"),
+    **dict.fromkeys(["char", "varchar", "tinytext", "text", "mediumtext", "longtext"], "text"),
+    **dict.fromkeys(["binary", "varbinary", "tinyblob", "blob", "mediumblob", "longblob"], "bytea"),
+    "uuid": "uuid",
+    "enum": "enum",
+    "decimal": "numeric",
+    "date": "date",
+    "datetime": "timestamp",
+    "timestamp": "timestamptz",
+}
+"""Their counterparts in PostgreSQL. mysql-replication does not give the others as the server prints them."""
+_ENCODINGS: Final = {
+    **dict.fromkeys(["utf8", "utf8mb3", "utf8mb4"], "utf-8"),
+    "latin1": "cp1252",
+    "ucs2": "utf-16-be",
+    "utf16": "utf-16-be",
+    "utf32": "utf-32-be",
+}
+_ENGINES: Final = {"InnoDB", "MyISAM", "Aria", "MEMORY", "ROCKSDB"}
+_MISSING: Final = {1049, 1146}
+"""The errors for an unknown database and an unknown table."""
+_OF_TABLE: Final = "WHERE table_schema = %s AND table_name = %s"
+_ROW_SETTINGS: Final = {"binlog_format": "ROW", "binlog_row_image": "FULL", "binlog_row_metadata": "FULL"}
+
+
+class Column(NamedTuple):
+    type: str
+    """The counterpart in PostgreSQL; empty if there is none."""
+    declared: str
+    encoding: str
+    padded_bytes: int
+    ignores_case: bool
+    is_virtual: bool
+
+
+class ForeignKey(NamedTuple):
+    child: Name
+    columns: frozenset[str]
+    referenced: frozenset[str]
+    on_update: str
+    on_delete: str
+
+
+def name_of(table: Table) -> Name:
+    return table.schema.lower(), table.name.lower()
+
+
+def server_problems(database: Database) -> Iterator[Problem]:
+    """Yields the settings with which no table may be followed."""
+    gtids = "'ON'" if database.is_mariadb else "@@gtid_mode"
+    [(has_log, is_read_only, gtid_mode)] = database.query(f"SELECT @@log_bin, @@read_only, {gtids}")
+    if not has_log:
+        yield Problem("the binary log is off; set log_bin in the server's configuration, and restart")
+    if is_read_only not in (0, "OFF"):
+        yield Problem("the server is read-only; connect to the primary")
+    if gtid_mode != "ON":
+        modes = ["OFF", "OFF_PERMISSIVE", "ON_PERMISSIVE", "ON"]
+        steps = [f"SET PERSIST gtid_mode = {mode}" for mode in modes[modes.index(gtid_mode) + 1 :]]
+        yield Problem(
+            f"gtid_mode is {gtid_mode}, so the server does not tell when a commit is visible",
+            ("SET PERSIST enforce_gtid_consistency = ON", *steps),
+            "transactions that mix InnoDB with MyISAM then fail. With replicas, take each step on all "
+            "servers, and let them catch up before the last",
+        )
+
+
+def setting_problems(database: Database) -> Iterator[Problem]:
+    """Yields the settings with which changes lead to flushes."""
+    [values] = database.query("SELECT " + ", ".join(f"@@global.{name}" for name in _ROW_SETTINGS))
+    for (name, wanted), value in zip(_ROW_SETTINGS.items(), values, strict=True):
+        if value != wanted:
+            hazard = "the log grows" + ("" if "metadata" in name else "; open connections keep the old value")
+            yield Problem(
+                f"{name} is {value}, so the log does not tell which rows change",
+                (f"SET {'GLOBAL' if database.is_mariadb else 'PERSIST'} {name} = '{wanted}'",),
+                f"{hazard}. Put it into the configuration file, too" if database.is_mariadb else hazard,
+            )
+
+
+def grant(database: Database, rights: str, schema: str | None = None) -> str:
+    user, _, host = database.query("SELECT CURRENT_USER()")[0][0].rpartition("@")
+    return f"GRANT {rights} ON {_quoted(schema) if schema else '*'}.* TO {_quoted(user)}@{_quoted(host)}"
+
+
+class Catalog:
+    """What the follower knows of the mapped tables at one time."""
+
+    def __init__(self, database: Database, tables: Sequence[Table]) -> None:
+        self.tables: dict[Name, list[Table]] = {}
+        self.columns: dict[Table, dict[str, Column]] = {}
+        """The mapped columns whose values can be spelled."""
+        self.unstreamed: set[Table] = set()
+        self.problems: list[Problem] = []
+        self.children: dict[Name, set[ForeignKey]] = {}
+        """By parent, the foreign keys through which mapped tables change without an event."""
+        self.versioned: set[Name] = set()
+        """MariaDB logs a DELETE from these as an update."""
+        self._database = database
+        self._included = self._ignored = ""
+        with suppress(pymysql.OperationalError, CannotFollow):  # The checks of the server say why.
+            _, _, self._included, self._ignored = database.log_status()
+        native = database.query("SHOW GLOBAL VARIABLES LIKE 'innodb_native_foreign_keys'")
+        self.logs_cascades = [value for _, value in native] == ["OFF"]
+        for table in tables:
+            self.tables.setdefault(name_of(table), []).append(table)
+            self.columns[table] = {}
+            self._read(table)
+        self.problems = list(dict.fromkeys(self.problems))
+
+    def cascade(self, parent: Name, changed: frozenset[str] | None) -> set[Table]:
+        """Returns the mapped tables that an update of these columns can reach. None is a delete."""
+        reached, pending = set[tuple[Name, frozenset[str] | None]](), [(parent, changed)]
+        while pending:
+            name, columns = pending.pop()
+            for key in self.children.get(name, ()):
+                rule = key.on_delete if columns is None else key.on_update if columns & key.referenced else ""
+                step = key.child, None if columns is None and rule == "CASCADE" else key.columns
+                if _acts(rule) and step not in reached:
+                    reached.add(step)
+                    pending.append(step)
+        return {table for name, _ in reached for table in self.tables.get(name, ())}
+
+    def _read(self, table: Table) -> None:
+        rows = self._columns(table, table.schema, table.name)
+        if not rows:
+            return
+        columns = {name: _column(*fields) for name, _, *fields in rows}
+        self.problems += brace_problems(table, list(columns))
+        for name in sorted(table.columns):
+            fields = [field for field in fields_of(table) if field.column == name]
+            if name not in columns:
+                self.problems.append(Problem(f"{table} has no column {name}"))
+                continue
+            column = columns[name]
+            # BOOLEAN is TINYINT(1), which some use for small numbers.
+            if column.declared.startswith(("tinyint(1)", "bit(1)")) and any(
+                f.format != "text" for f in fields
+            ):
+                column = column._replace(type="bool")
+            problems = [each for field in fields for each in _field_problems(table, field, column)]
+            self.problems += problems
+            if all(each.is_note for each in problems):
+                self.columns[table][name] = column
+        if not self.logs_cascades:
+            self._read_parents(table)
+
+    def _columns(self, table: Table, schema: str, name: str) -> list[Any]:
+        """Reads a table on which the mapped one depends, and reports if its changes would be missed."""
+        query = self._database.query
+        rows = query(
+            "SELECT column_name, privileges, data_type, column_type, character_set_name, collation_name,"
+            f" character_octet_length, extra FROM information_schema.columns {_OF_TABLE}",
+            schema,
+            name,
+        )
+        kinds = query(f"SELECT table_type, engine FROM information_schema.tables {_OF_TABLE}", schema, name)
+        if not (rows and kinds) and self._is_missing(schema, name):
+            if (schema, name) == (table.schema, table.name):
+                self.problems.append(Problem(f"there is no table {table}"))
+            return []
+        # With SELECT alone, MariaDB shows a table without its foreign keys.
+        if not (rows and kinds and all("references" in row[1] for row in rows)):
+            statement = grant(self._database, "REFERENCES", schema)
+            problem = Problem(
+                f"the follower may not see the definitions of the tables in {schema}", (statement,)
+            )
+        elif kinds[0][1] not in _ENGINES:
+            problem = Problem(f"{schema}.{name} has no rows of its own; map the tables that hold them")
+        elif schema in self._ignored.split(",") or (
+            self._included and schema not in self._included.split(",")
+        ):
+            problem = Problem(f"binlog-do-db or binlog-ignore-db keeps {schema} out of the binary log")
+        else:
+            if kinds[0][0] == "SYSTEM VERSIONED":
+                self.versioned.add((schema.lower(), name.lower()))
+            return rows
+        self.problems.append(problem)
+        self.unstreamed.add(table)
+        return []
+
+    def _is_missing(self, schema: str, name: str) -> bool:
+        try:
+            self._database.query(f"SHOW CREATE TABLE {_quoted(schema)}.{_quoted(name)}")
+        except pymysql.Error as error:
+            return error.args[0] in _MISSING
+        return False
+
+    def _read_parents(self, table: Table) -> None:
+        query, pending, seen = self._database.query, [(table.schema, table.name)], set[Name]()
+        while pending:
+            schema, name = pending.pop()
+            rules = query(
+                "SELECT constraint_name, update_rule, delete_rule"
+                " FROM information_schema.referential_constraints"
+                " WHERE constraint_schema = %s AND table_name = %s",
+                schema,
+                name,
+            )
+            for constraint, on_update, on_delete in rules:
+                if not (_acts(on_update) or _acts(on_delete)):
+                    continue
+                parts = query(
+                    "SELECT referenced_table_schema, referenced_table_name, lower(column_name),"
+                    f" lower(referenced_column_name) FROM information_schema.key_column_usage {_OF_TABLE}"
+                    " AND constraint_name = %s AND referenced_table_name IS NOT NULL",
+                    schema,
+                    name,
+                    constraint,
+                )
+                columns, referenced = (frozenset(part[index] for part in parts) for index in (2, 3))
+                key = ForeignKey((schema.lower(), name.lower()), columns, referenced, on_update, on_delete)
+                for parent in {part[:2] for part in parts}:
+                    self.children.setdefault((parent[0].lower(), parent[1].lower()), set()).add(key)
+                    if parent not in seen and self._columns(table, *parent):
+                        pending.append(parent)
+                    seen.add(parent)
+        if seen:
+            parents = ", ".join(sorted(".".join(each) for each in seen))
+            text = (
+                f"the server does not log cascades, so {table} is flushed when one can start from {parents}"
+            )
+            self.problems.append(Problem(text, is_note=True))
+
+
+def _column(
+    kind: str, declared: str, charset: str | None, collation: str | None, size: int, extra: str
+) -> Column:
+    return Column(
+        _TYPES.get(kind, ""),
+        declared,
+        _ENCODINGS.get(charset or "", charset or ""),
+        size if kind == "binary" else 0,
+        (collation or "").endswith("_ci"),
+        "VIRTUAL" in (extra or ""),
+    )
+
+
+def _field_problems(table: Table, field: Field, column: Column) -> Iterator[Problem]:
+    subject = f"{table}.{field.column}"
+    if column.is_virtual:
+        yield Problem(f"{subject} is generated; use the columns that it is computed from")
+    elif not column.type:
+        yield Problem(f"{subject} is {column.declared}, which has no exact spelling; use another column")
+    elif column.type == "bool" and "/" not in field.format:
+        yield Problem(
+            f"{subject} is {column.declared}; say how your keys spell it, as in {{{field.column}:1/0}}"
+        )
+    elif advice := misfit(field, column.type):
+        yield Problem(f"{subject} is {column.declared}; {advice}")
+    elif column.type == "text" and column.ignores_case and field.format in ("", "text"):
+        text = f"{subject} ignores case, but keys do not; if callers vary it, use {{{field.column}:lower}}"
+        yield Problem(text, is_note=True)
+
+
+def _acts(rule: str) -> bool:
+    return rule in ("CASCADE", "SET NULL")
+
+
+def _quoted(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"

@@ -1,0 +1,126 @@
+"""The parts of the binary log's format that mysql-replication 1.0 cannot read. No I/O.
+
+An event here is its header of 19 bytes and its body, without a checksum.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from io import BytesIO
+from struct import unpack_from
+from typing import Final
+from uuid import UUID
+
+import zstandard
+
+HEADER_BYTES: Final = 19
+QUERY, ROTATE, FORMAT, XID, TABLE_MAP, GTID, ANONYMOUS_GTID, XA_PREPARE = 2, 4, 15, 16, 19, 33, 34, 38
+PARTIAL_UPDATE, PAYLOAD, TAGGED_GTID, MARIADB_GTID, COMPRESSED_QUERY = 39, 40, 42, 162, 165
+HEARTBEATS: Final = {27, 41}
+INSERTS: Final = {23, 30, 166}
+UPDATES: Final = {24, 31, PARTIAL_UPDATE, 167}
+DELETES: Final = {25, 32, 168}
+ROWS: Final = INSERTS | UPDATES | DELETES
+HARMLESS: Final = {3, 5, 13, 14, 28, 29, 35, 36, 37, 160, 161, 163, 164}
+"""Stop, the context of statements, comments, lists of GTIDs, views of a group, checkpoints and encryption."""
+_COMPRESSED_ROWS: Final = {166: 23, 167: 24, 168: 25}
+_VECTOR, _BLOB = b"\xf2", b"\xfc"
+_LAST_KNOWN_METADATA: Final = 12
+_ZSTD: Final = 0
+
+
+def table_id(event: bytes) -> bytes:
+    return event[HEADER_BYTES : HEADER_BYTES + 6]
+
+
+def parse_table_name(table_map: bytes) -> tuple[str, str]:
+    body = BytesIO(table_map[HEADER_BYTES + 8 :])
+    return _name(body), _name(body)
+
+
+def without_vectors(table_map: bytes) -> bytes:
+    """Declares VECTOR columns as BLOB, which is stored alike, and drops the metadata of later versions."""
+    body = BytesIO(table_map)
+    body.seek(HEADER_BYTES + 8)
+    _name(body), _name(body)
+    count = _packed(body)
+    result = table_map[: body.tell()] + body.read(count).replace(_VECTOR, _BLOB)
+    start = body.tell()
+    body.read(_packed(body) + (count + 7) // 8)
+    result += table_map[start : body.tell()]
+    while (start := body.tell()) < len(table_map):
+        kind = body.read(1)[0]
+        body.read(_packed(body))
+        if kind <= _LAST_KNOWN_METADATA:
+            result += table_map[start : body.tell()]
+    return result
+
+
+def parse_query(event: bytes) -> tuple[str, str]:
+    """Returns the session's default database, and the statement."""
+    schema_bytes, _, status_bytes = unpack_from("<BHH", event, HEADER_BYTES + 8)
+    start = HEADER_BYTES + 13 + status_bytes
+    text = event[start + schema_bytes + 1 :]
+    if event[4] == COMPRESSED_QUERY:
+        text = _inflate(text)
+    return event[start : start + schema_bytes].decode(errors="replace"), text.decode(errors="replace")
+
+
+def parse_gtid(event: bytes) -> str:
+    """Returns the GTID as MySQL prints it."""
+    if event[4] == GTID:
+        source, number = unpack_from("<16sq", event, HEADER_BYTES + 1)
+        return f"{UUID(bytes=source)}:{number}"
+    body = BytesIO(event[HEADER_BYTES:])
+    # A version, a size, the last required field, and then each field after its number: flags, UUID, ...
+    values = [_varint(body) for _ in range(26)]
+    tag = body.read(values[25]).decode()
+    return f"{UUID(bytes=bytes(values[6:22]))}:{tag}:{values[23] >> 1}"
+
+
+def parse_xa_prepare(event: bytes) -> tuple[bool, bytes]:
+    """Returns whether it is a commit in one phase, and the transaction's two identifiers in one."""
+    is_commit, _, global_bytes, branch_bytes = unpack_from("<?iII", event, HEADER_BYTES)
+    return is_commit, event[HEADER_BYTES + 13 :][: global_bytes + branch_bytes]
+
+
+def plain_rows(event: bytes) -> bytes:
+    """Undoes MariaDB's log_bin_compress."""
+    if event[4] not in _COMPRESSED_ROWS:
+        return event
+    body = BytesIO(event)
+    body.seek(HEADER_BYTES + 8)
+    body.read((_packed(body) + 7) // 8 * (2 if event[4] in UPDATES else 1))
+    return event[:4] + bytes([_COMPRESSED_ROWS[event[4]]]) + event[5 : body.tell()] + _inflate(body.read())
+
+
+def unpack_payload(event: bytes) -> Iterator[bytes]:
+    """Yields the events of a transaction that MySQL's binlog_transaction_compression has packed."""
+    body, fields = BytesIO(event), {}
+    body.seek(HEADER_BYTES)
+    while kind := _packed(body):
+        fields[kind] = _packed(BytesIO(body.read(_packed(body))))
+    reader = zstandard.ZstdDecompressor().stream_reader(body) if fields[2] == _ZSTD else body
+    while header := reader.read(HEADER_BYTES):
+        yield header + reader.read(unpack_from("<I", header, 9)[0] - HEADER_BYTES)
+
+
+def _inflate(data: bytes) -> bytes:
+    return zlib.decompress(data[1 + (data[0] & 7) :])
+
+
+def _name(body: BytesIO) -> str:
+    return body.read(body.read(1)[0] + 1)[:-1].decode(errors="replace")
+
+
+def _packed(body: BytesIO) -> int:
+    first = body.read(1)[0]
+    return first if first < 251 else int.from_bytes(body.read({252: 2, 253: 3, 254: 8}[first]), "little")
+
+
+def _varint(body: BytesIO) -> int:
+    """The lowest bits of the first byte have a 1 for each further byte."""
+    first = body.read(1)
+    size = (first[0] ^ (first[0] + 1)).bit_length()
+    return int.from_bytes(first + body.read(size - 1), "little") >> min(size, 8)

@@ -1,0 +1,55 @@
+"""What a check reports, and the checks of templates that all databases share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from cacheservice.tools.follow.mapping import Field, Table
+
+_TYPES: Final = {
+    "": {"int2", "int4", "int8", "text", "varchar", "uuid", "date", "enum"},
+    "hex": {"uuid", "bytea"},
+    "uuid": {"uuid", "bytea", "text", "varchar", "bpchar"},
+    "date": {"date", "timestamp", "timestamptz"},
+}
+"""The types that a format accepts, as PostgreSQL names them. Without a format, those with one spelling."""
+
+
+class Problem(NamedTuple):
+    text: str
+    statements: tuple[str, ...] = ()
+    hazard: str = ""
+    """What the statements can break, now or in a later migration."""
+    is_note: bool = False
+    """True if it has no general remedy, and does not fail the check."""
+
+    def __str__(self) -> str:
+        lines = [f"note: {self.text}" if self.is_note else self.text]
+        lines += [f"    {statement};" for statement in self.statements]
+        return "\n".join([*lines, f"  warning: {self.hazard}"] if self.hazard else lines)
+
+
+def describe(error: Exception) -> str:
+    """Returns an error's message on one line."""
+    return " ".join(str(error).split())
+
+
+def fields_of(table: Table) -> list[Field]:
+    return list(dict.fromkeys(field for template in table.templates for field in template.fields))
+
+
+def misfit(field: Field, type_name: str) -> str | None:
+    """Returns advice if the field's format does not take the type."""
+    types = {"bool"} if "/" in field.format else _TYPES.get(field.format)
+    if types is None or type_name in types:
+        return None
+    example = {"bool": "True/False", "bytea": "hex"}.get(type_name, "text")
+    return f"say how your keys spell it, as in {{{field.column}:{example}}}"
+
+
+def brace_problems(table: Table, columns: list[str]) -> Iterator[Problem]:
+    for name in columns:
+        if any("{" + name + "}" in literal for each in table.templates for literal in each.literals):
+            advice = "{{NAME}} is fixed text; a hash tag is {{{NAME}}}".replace("NAME", name)
+            yield Problem(f"{table}: {advice}")

@@ -1,0 +1,84 @@
+"""What the follower needs of a database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from typing import Final, Protocol
+
+from cacheservice.tools.follow.mapping import Table
+from cacheservice.tools.follow.problems import Problem
+from cacheservice.tools.follow.transactions import Transaction
+
+PATIENCE_SECONDS: Final = 2.0
+"""A longer wait is explained."""
+
+
+class CannotFollow(Exception):
+    """The session has to end."""
+
+
+class Feed(Protocol):
+    """A database's log from now on. Positions in it are integers that grow."""
+
+    name: str
+    history: str
+    """Names the history in which positions are comparable."""
+    start: int
+    retained_bytes: int
+    """Log that the server keeps for this feed."""
+
+    @property
+    def position(self) -> int:
+        """Every commit before it has been taken."""
+
+    @property
+    def has_commits(self) -> bool:
+        """Whether there are commits that were received, and not yet taken."""
+
+    @property
+    def problems(self) -> list[Problem]:
+        """What keeps tables from being followed exactly, as of the last `poll`."""
+
+    def receive(self, until: float) -> bool:
+        """Reads until a time of `time.monotonic`. Returns whether it has read all that has arrived."""
+
+    def wait(self, seconds: float) -> None:
+        """Waits for more to arrive."""
+
+    def take_visible(self) -> list[Transaction]:
+        """Removes and returns the commits that other sessions see."""
+
+    def end(self) -> int:
+        """Asks the server where its log ends."""
+
+    def poll(self) -> Transaction:
+        """Checks the server, and returns the flushes for what the log does not tell. Called once a second."""
+
+    def sees_past(self) -> bool:
+        """Whether all commits before `start` are visible."""
+
+    def version(self, table: Table) -> str | None:
+        """Returns what a checkpoint of the table depends on beside the history; None to write none."""
+
+    def awaited(self) -> Iterable[object]:
+        """Returns the transactions that hold up invalidations."""
+
+    def explain(self, awaited: object) -> Problem:
+        """Says who runs one of those transactions, and how to end the wait."""
+
+
+class Source(Protocol):
+    """A database. Each call makes its own connections."""
+
+    failures: tuple[type[Exception], ...]
+    """What its driver raises."""
+    default_schema: str
+
+    def server_problems(self) -> list[Problem]:
+        """Returns what keeps all tables from being followed."""
+
+    def other_problems(self, tables: Sequence[Table]) -> list[Problem]:
+        """Returns the problems of single tables, and what a follower would have to wait for."""
+
+    def open(self, tables: Sequence[Table]) -> AbstractContextManager[Feed]: ...

@@ -1,0 +1,311 @@
+"""Followers in threads, between a real MySQL or MariaDB and a real node."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pymysql
+import pytest
+from typer.testing import CliRunner
+
+from cacheservice import SyncClient
+from cacheservice.cli.main import app
+from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.testing.mysql import Mysql
+from tests.e2e.follow.histories import SEEDS, check_history
+from tests.e2e.follow.running import USERS, Follow, followers, removed
+from tests.e2e.follow.test_command import statements
+
+BOTH = "user:1 user:2"
+
+
+@pytest.fixture
+def database(mysql_server: Mysql) -> Mysql:
+    mysql_server.sql(
+        "SET GLOBAL binlog_row_metadata = FULL; DROP DATABASE shop; CREATE DATABASE shop; USE shop;"
+        "CREATE TABLE users (id int PRIMARY KEY, n int, doc json);"
+        "INSERT INTO users VALUES (1, 0, '{\"a\": 1}')"
+    )
+    return mysql_server
+
+
+@pytest.fixture
+def follow(database: Mysql, node: NodeProcess, cache: SyncClient) -> Iterator[Follow]:  # noqa: ARG001
+    yield from followers(database.url, node)
+
+
+@contextmanager
+def invisible_commit(database: Mysql, statement: str) -> Iterator[None]:
+    """The commit waits for a semisynchronous replica."""
+    if database.is_mariadb:
+        name = "rpl_semi_sync_master"
+    else:
+        name = "rpl_semi_sync_source"
+        if not database.sql(f"SHOW VARIABLES LIKE '{name}_enabled'"):
+            database.sql(f"INSTALL PLUGIN {name} SONAME 'semisync_source.so'")
+    database.sql(f"SET GLOBAL {name}_wait_point = AFTER_SYNC, GLOBAL {name}_timeout = 600000")
+    database.sql(f"SET GLOBAL {name}_enabled = ON")
+    with ThreadPoolExecutor(1) as thread:
+        commit = thread.submit(database.sql, statement)
+        try:
+            wait_until(lambda: "semi-sync ACK" in str(database.sql("SHOW PROCESSLIST")), "the commit")
+            yield
+        finally:
+            database.sql(f"SET GLOBAL {name}_enabled = OFF")
+    commit.result()
+
+
+def test_rows_and_statements(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    follower = follow()
+    for statement, expected in {
+        "UPDATE users SET n = 1": "user:1",
+        "REPLACE INTO users (id, n) VALUES (1, 2)": "user:1",
+        "ALTER TABLE users ADD UNIQUE (n), ALTER n SET DEFAULT 5; ANALYZE TABLE users; FLUSH LOGS": "",
+        "REPLACE INTO users (id, n) VALUES (2, 2)": BOTH,
+        "BEGIN; DELETE FROM users; ROLLBACK": "",
+        "CREATE TABLE other LIKE users; INSERT INTO other (id) VALUES (1); TRUNCATE other": "",
+        "CREATE TABLE plain (id int) ENGINE MyISAM; INSERT INTO plain VALUES (1)": "",
+        "CREATE TABLE copied AS SELECT * FROM users": "",
+        "SET binlog_row_image = MINIMAL; UPDATE users SET n = 3": "user:2",
+        "SET binlog_format = STATEMENT; UPDATE users SET n = 4": BOTH,
+        "USE mysql; /* note */ TRUNCATE `shop`.`users`": BOTH,
+        "ALTER TABLE users ADD first int FIRST": BOTH,
+        "INSERT INTO users (first, id) VALUES (2, 1)": "user:1",
+        "RENAME TABLE users TO old, other TO users": BOTH,
+        "INSERT INTO users (id) VALUES (2); DELETE FROM old": "user:2",
+        "DROP TABLE users": BOTH,
+    }.items():
+        assert removed(cache, follower, database, statement, BOTH) == expected, statement
+    assert follower.flushes().keys() == {"gap", "unknown_event", "truncate", "column_change", "schema_change"}
+
+
+def test_partitions(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    database.sql("ALTER TABLE users PARTITION BY RANGE (id) (PARTITION a VALUES LESS THAN (2))")
+    follower = follow()
+    for statement, expected in {
+        "ALTER TABLE users ADD PARTITION (PARTITION b VALUES LESS THAN (3))": "",
+        "INSERT INTO users (id) VALUES (2)": "user:2",
+        "ALTER TABLE users TRUNCATE PARTITION a": BOTH,
+        "ALTER TABLE users DROP PARTITION b": BOTH,
+    }.items():
+        assert removed(cache, follower, database, statement, BOTH) == expected, statement
+
+
+def test_values_are_spelled_as_those_of_postgresql(
+    database: Mysql, cache: SyncClient, follow: Follow
+) -> None:
+    one, four = "0b9e4c1e-7a55-1f0e-9d52-3c1f6f0a0000", "0b9e4c00-7a55-4f0e-9d52-3c1f6f0a8d00"
+    columns = [
+        ("year", "0", "", "0"),
+        ("int unsigned", "3000000000", "", "3000000000"),
+        ("int", "-5", "", "-5"),
+        ("binary(16)", f"x'{one.replace('-', '')}'", ":uuid", one),
+        ("binary(2)", "x'0000'", ":hex", "0000"),
+        ("varbinary(4)", "x'ff00'", ":hex", "ff00"),
+        ("enum('free', 'pro')", "'pro'", "", "pro"),
+        ("varchar(4) character set latin1", "'€'", "", "€"),
+        ("char(4) character set utf16", "'é'", "", "é"),
+        ("boolean", "true", ":True/False", "True"),
+        ("bit(1)", "0", ":1/0", "0"),
+        ("decimal(20, 2)", "-1.5", ":text", "-1.50"),
+        ("datetime(3)", "'2026-01-02 23:00:00.5'", ":date", "2026-01-02"),
+        ("timestamp", "'2026-01-03 01:00:00'", ":date", "2026-01-02"),
+        *([("uuid", f"'{each}'", "", each) for each in (one, four)] if database.is_mariadb else []),
+    ]
+    others = {
+        "json": "'null'",
+        "set('a')": "''",
+        "time(2)": "'-00:00:00.25'",
+        "float": "1.1",
+        "point": "NULL",
+    }
+    others |= {
+        "blob": "x'ff'",
+        **({"vector(2)": "TO_VECTOR('[1, 2]')"} if database.kind == "mysql-9" else {}),
+    }
+    types, values = (
+        [*others, *(each[0] for each in columns)],
+        [*others.values(), *(each[1] for each in columns)],
+    )
+    database.sql(f"CREATE TABLE t ({', '.join(f'c{number} {kind}' for number, kind in enumerate(types))})")
+    numbered = list(enumerate(columns, len(others)))
+    follower = follow(f"tables.t.keys = {[f'c{n}:{{c{n}{each[2]}}}' for n, each in numbered]}")
+    keys = " ".join(f"c{n}:{each[3]}" for n, each in numbered)
+    insert = f"SET time_zone = '+02:00'; INSERT INTO t VALUES ({', '.join(values)})"
+    assert removed(cache, follower, database, insert, keys) == keys
+    assert follower.flushes() == {"gap": 1}
+    inexact = follow("tables.t.keys = ['a:{c4:text}', 'b:{c1:text}', 'c:{c2:text}', 'd:{c3:text}']")
+    assert removed(cache, inexact, database, "DELETE FROM t", "a:? b:? c:? d:?") == "a:? b:? c:? d:?"
+    assert inexact.metric("problems") == 4
+
+
+def test_without_row_metadata_changes_flush(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    follower = follow()
+    statement = "SET GLOBAL binlog_row_metadata = MINIMAL; UPDATE users SET n = 1"
+    assert removed(cache, follower, database, statement, BOTH) == BOTH
+    assert follower.metric("problems") == 1
+
+
+def test_the_settings_of_a_writer_hide_nothing(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    follower, long = follow(), "UPDATE users SET doc = JSON_OBJECT('a', 2, 'b', REPEAT('x', 20000))"
+    if database.is_mariadb:
+        expectations = {
+            f"SET GLOBAL log_bin_compress = ON; {long}": "user:1",
+            f"TRUNCATE /* {'x' * 300} */ users; SET GLOBAL log_bin_compress = OFF": BOTH,
+        }
+    else:
+        expectations = {
+            f"SET binlog_transaction_compression = ON; {long}": "user:1",
+            "SET binlog_row_value_options = PARTIAL_JSON;"
+            "UPDATE users SET doc = JSON_SET(doc, '$.a', 3)": "user:1",
+            "SET gtid_next = 'AUTOMATIC:tagged'; UPDATE users SET n = 1": "user:1",
+        }
+    expectations["SET GLOBAL binlog_checksum = NONE; INSERT INTO users (id) VALUES (2)"] = "user:2"
+    expectations["SET GLOBAL binlog_checksum = CRC32; DELETE FROM users WHERE id = 2"] = "user:2"
+    for statement, expected in expectations.items():
+        assert removed(cache, follower, database, statement, BOTH) == expected, statement
+    assert follower.flushes()["gap"] == 1
+
+
+def test_cascades(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    database.sql(
+        "CREATE TABLE carts (id int PRIMARY KEY, user int,"
+        " FOREIGN KEY (user) REFERENCES users (id) ON DELETE CASCADE ON UPDATE CASCADE);"
+        "CREATE TABLE items (id int PRIMARY KEY, cart int,"
+        " FOREIGN KEY (cart) REFERENCES carts (id) ON DELETE SET NULL);"
+        "INSERT INTO carts VALUES (1, 1); INSERT INTO items VALUES (1, 1)"
+    )
+    follower = follow("tables.carts.keys = ['cart:{id}']\ntables.items.keys = ['item:{id}']")
+    keys = "cart:1 cart:2 item:1 item:2"
+    for statement, expected in {
+        "UPDATE users SET n = 1": "",
+        "UPDATE users SET id = 2": "cart:1" if database.logs_cascades else "cart:1 cart:2",
+        "DELETE FROM users": "cart:1 item:1" if database.logs_cascades else keys,
+    }.items():
+        assert removed(cache, follower, database, statement, keys) == expected, statement
+
+
+@pytest.mark.soak
+def test_a_restart_with_native_foreign_keys(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    follower = follow()
+    cache.set("user:2", b"old")
+    database.kill()
+    if database.kind == "mysql-9":
+        database.settings["innodb_native_foreign_keys"] = "ON"
+    database.start()
+    follower.catch_up()
+    assert cache.get("user:2") is None
+    test_cascades(database, cache, follow)
+
+
+def test_a_delete_from_a_versioned_table(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    if database.is_mariadb:
+        database.sql("ALTER TABLE users ADD SYSTEM VERSIONING")
+    assert removed(cache, follow(), database, "DELETE FROM users", BOTH) == "user:1"
+
+
+def test_a_lost_connection_loses_no_part_of_a_statement(
+    database: Mysql, cache: SyncClient, follow: Follow
+) -> None:
+    follower = follow()
+    kills = "".join(
+        f"KILL {row[0]};" for row in database.sql("SHOW PROCESSLIST")[::-1] if row[4] == "Binlog Dump"
+    )
+    rows = ", ".join(f"({number}, 0, JSON_QUOTE(REPEAT('x', 200)))" for number in range(2, 1_002))
+    cache.set("user:1001", b"old")
+    database.sql(f"INSERT INTO users VALUES {rows}")
+    with suppress(pymysql.OperationalError):  # The threads of earlier followers may have ended.
+        database.sql(kills)
+    follower.catch_up()
+    assert cache.get("user:1001") is None
+
+
+@pytest.mark.parametrize("is_tagged", [False, True])
+def test_a_commit_waits_until_it_is_visible(
+    database: Mysql, cache: SyncClient, follow: Follow, caplog: pytest.LogCaptureFixture, is_tagged: bool
+) -> None:
+    follower = follow()
+    tag = "SET gtid_next = 'AUTOMATIC:tagged';" if is_tagged and not database.is_mariadb else ""
+    with invisible_commit(database, f"{tag} UPDATE users SET n = 1"):
+        committed_at = time.monotonic()
+        newcomer = follow('tables.users.keys = ["new:{id}"]', wait=False)
+        wait_until(lambda: caplog.text.count("_enabled = OFF") == 2, "both to explain their waits")
+        assert database.sql("SELECT n FROM users") == [(0,)]
+        cache.set_many({"user:1": b"old", "new:1": b"old"})
+        assert follower.status.fresh_at < committed_at
+    follower.catch_up()
+    newcomer.catch_up()
+    assert cache.get_many(["user:1", "new:1"]) == {}
+
+
+def test_xa_transactions_count_at_their_commit(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    def xa(name: str, number: int) -> str:
+        return f"XA START '{name}', 'b'; REPLACE INTO users (id) VALUES ({number}); XA END '{name}', 'b';"
+
+    def prepare(name: str, number: int) -> Any:
+        connection = stack.enter_context(closing(database.connect()))
+        for statement in f"{xa(name, number)} XA PREPARE '{name}', 'b'".split(";"):
+            connection.query(statement)
+        return connection
+
+    with ExitStack() as stack:
+        early = prepare("early", 3)
+        follower = follow()
+        for name, end, expected in [
+            ("a", "COMMIT", "user:2"),
+            ("b", "ROLLBACK", ""),
+            ("early", "COMMIT", BOTH),
+        ]:
+            connection = early if name == "early" else prepare(name, 2)
+            follower.catch_up()
+            cache.set_many(dict.fromkeys(BOTH.split(), b"old"))
+            connection.query(f"XA {end} '{name}', 'b'")
+            follower.catch_up()
+            assert " ".join(key for key in BOTH.split() if cache.get(key) is None) == expected, name
+    assert removed(cache, follower, database, f"{xa('c', 1)} XA COMMIT 'c', 'b' ONE PHASE", BOTH) == "user:1"
+
+
+def test_a_rolling_update_flushes_nothing(database: Mysql, follow: Follow) -> None:
+    follow(checkpoint_ttl=60)
+    database.sql("UPDATE users SET n = 1; FLUSH LOGS")
+    assert follow().flushes() == {}
+
+
+def test_the_advice_leads_to_a_follower_that_cannot_read_tables(
+    database: Mysql, node: NodeProcess, cache: SyncClient, follow: Follow, tmp_path: Path
+) -> None:
+    database.sql(
+        "CREATE USER follower@'127.0.0.1' IDENTIFIED BY 'a@b'; SET GLOBAL binlog_row_metadata = MINIMAL"
+    )
+    if database.is_mariadb:
+        database.sql("SET GLOBAL binlog_format = MIXED")
+    else:
+        database.sql("SET GLOBAL gtid_mode = ON_PERMISSIVE; SET GLOBAL gtid_mode = OFF_PERMISSIVE")
+    url = f"mysql+pymysql://follower:a%40b@127.0.0.1:{database.port}/shop?charset=utf8mb4"
+    (tmp_path / "m.toml").write_text(USERS)
+    command = ["follow", url, "--check", f"--mapping={tmp_path}/m.toml", f"--target={node.address}"]
+    for statement in statements(CliRunner().invoke(app, command, catch_exceptions=False).output):
+        database.sql(statement.replace("PERSIST", "GLOBAL"))
+    assert CliRunner().invoke(app, command).output == "ready to follow 1 table\n"
+    assert removed(cache, follow(url=url), database, "UPDATE users SET n = 1", BOTH) == "user:1"
+
+
+def test_a_view_is_invalidated_more_and_stops_no_table(
+    database: Mysql, cache: SyncClient, follow: Follow
+) -> None:
+    database.sql("CREATE VIEW v AS SELECT * FROM users")
+    follower = follow(USERS + "tables.v.keys = ['v:{id}']\ntables.absent.keys = ['a:{id}']")
+    assert removed(cache, follower, database, "UPDATE users SET n = 1", f"{BOTH} v:1 a:1") == "user:1 v:1"
+    assert follower.metric("problems") == 2
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_histories(
+    database: Mysql, cache: SyncClient, follow: Follow, caplog: pytest.LogCaptureFixture, seed: int
+) -> None:
+    check_history(seed + 100, database, cache, follow, caplog)
