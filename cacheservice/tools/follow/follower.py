@@ -54,7 +54,7 @@ class Follower:
     """Checks a database, and starts a new Session after each failure."""
 
     def __init__(self, source: Source, config: Config, cache: Invalidator, status: Status) -> None:
-        self.failures = (*source.failures, CacheServiceError, CannotFollow)
+        self.failures: tuple[type[Exception], ...] = (*source.failures, CacheServiceError, CannotFollow)
         self._source = source
         self._config = config
         self._cache = cache

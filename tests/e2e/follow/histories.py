@@ -135,15 +135,14 @@ class History:
             table = random.choice(["owners", "items", "events"])
             one, other = random.sample(self._key.values if table == "owners" else NUMBERS, 2)
             owner = random.choice(self._key.values)
-            statement, *values = random.choice(
-                [
-                    (f"INSERT INTO {table} (id, n) VALUES (%s, 0)", one),
-                    (f"UPDATE {table} SET n = n + 1 WHERE id = %s", one),
-                    (f"UPDATE {table} SET id = %s WHERE id = %s", other, one),
-                    (f"DELETE FROM {table} WHERE id = %s", one),
-                    ("UPDATE items SET owner = %s WHERE id = %s", owner, random.choice(NUMBERS)),
-                ]
-            )
+            choices: list[tuple[Any, ...]] = [
+                (f"INSERT INTO {table} (id, n) VALUES (%s, 0)", one),
+                (f"UPDATE {table} SET n = n + 1 WHERE id = %s", one),
+                (f"UPDATE {table} SET id = %s WHERE id = %s", other, one),
+                (f"DELETE FROM {table} WHERE id = %s", one),
+                ("UPDATE items SET owner = %s WHERE id = %s", owner, random.choice(NUMBERS)),
+            ]
+            statement, *values = random.choice(choices)
             self.touched.update(values)
             for item, its_owner in self._query("SELECT id, owner FROM items"):
                 known = next((v for v in self._key.values if self._literal(v) == its_owner), None)
