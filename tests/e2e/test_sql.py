@@ -123,8 +123,42 @@ def test_inference_changes_no_value(cache: SyncClient) -> None:
 @pytest.mark.parametrize("odd", [b'"n/a"', b"%d" % (2**60 + 1)])
 def test_one_odd_value_does_not_make_comparisons_round(cache: SyncClient, odd: bytes) -> None:
     prefix = stored(cache, b"19.99", odd)
-    with pytest.raises(UndecodableValue, match=f"{prefix}1"):
+    with pytest.raises(InvalidArgument, match="VARCHAR"):
         cache.sql(f'FROM "{prefix}" WHERE value >= 20')
+
+
+@pytest.mark.parametrize(
+    ("texts", "expected"),
+    [
+        ('"Emma" 1776 1.10 null', ["Emma", "1776", "1.10", None]),
+        ('1 true [2] {"b":3}', ["1", "true", "[2]", '{"b":3}']),
+        (f"0.5 {2**53 + 1}", ["0.5", str(2**53 + 1)]),
+        (f"0.5 {2**53}", [0.5, 2**53]),
+        (f"1 {10**38}", ["1", str(10**38)]),
+        ("1 1e400", ["1", "1e400"]),
+    ],
+)
+def test_an_inferred_type_holds_all_values(cache: SyncClient, texts: str, expected: list[Any]) -> None:
+    prefix = stored(cache, *(b'{"a":%b}' % text for text in texts.encode().split()))
+    assert contents(cache, prefix) == list(zip(expected))
+
+
+def test_values_of_different_shapes_are_all_shown(cache: SyncClient) -> None:
+    assert contents(cache, stored(cache, b"1776", b"Emma", b'"It"')) == [("1776",), ("Emma",), ('"It"',)]
+    assert contents(cache, stored(cache, b"1", b"\xff")) == [(b"1",), (b"\xff",)]
+    table = cache.table(stored(cache, b'{"value":1}', b"7", b"Emma"))
+    [part] = table.partitions(1)
+    assert part.read().sort_by("key").drop_columns("key").to_pydict() == {
+        "value": [1, None, None],
+        "value_": [None, "7", "Emma"],
+    }
+    assert table.read(["value_"])["value_"].null_count == 1
+    packed = cache.with_codec(MsgspecCodec())
+    prefix = stored(packed, {"a": "x"}, {"a": float("inf")}, {"a": b"\xff"}, 7)
+    assert contents(packed, prefix) == [("x", None), ("inf", None), ("/w==", None), (None, 7)]
+    cache.hash("binary:1").set({"a": b"x"})
+    cache.hash("binary:2").set({"a": b"\xff"})
+    assert contents(cache, "binary:", kind="hash") == [(b"x",), (b"\xff",)]
 
 
 def test_members_from_redis_clients_keep_their_bytes(node: ProcessCluster, cache: SyncClient) -> None:

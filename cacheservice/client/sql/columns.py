@@ -18,6 +18,9 @@ from cacheservice.errors import InvalidArgument
 
 MISFIT_ERRORS = (ValueError, TypeError, ArithmeticError, RecursionError, msgspec.MsgspecError)
 JSON = pa.json_()
+TEXT = pa.large_string()
+"""A VARCHAR that takes any value: strings as they are, and others as JSON writes them."""
+_MAX_EXACT_DOUBLE = 2**53
 _NAMED = {
     "BOOLEAN": pa.bool_(),
     "INTEGER": pa.int32(),
@@ -25,12 +28,14 @@ _NAMED = {
     "UBIGINT": pa.uint64(),
     "DOUBLE": pa.float64(),
     "VARCHAR": pa.string(),
+    "TEXT": TEXT,
     "BLOB": pa.binary(),
     "DATE": pa.date32(),
     "TIMESTAMP": pa.timestamp("us"),
     "TIMESTAMPTZ": pa.timestamp("us", "UTC"),
     "JSON": JSON,
 }
+_STRING = msgspec.json.Decoder(str | None)
 _CLASSES: dict[pa.DataType, set[type]] = {
     pa.bool_(): {bool},
     pa.int32(): {int},
@@ -56,7 +61,7 @@ def arrow_type(name: str) -> pa.DataType:
 
 def needs_digits(kind: pa.DataType) -> bool:
     """Whether the type takes JSON text as it is (msgspec.Raw), because a float could lose digits of it."""
-    return bool(kind == JSON or pa.types.is_decimal(kind))
+    return bool(kind in (JSON, TEXT) or pa.types.is_decimal(kind))
 
 
 def to_array(values: list[Any], name: str, misfit: Callable[[int], None]) -> pa.Array:
@@ -80,9 +85,11 @@ def to_array(values: list[Any], name: str, misfit: Callable[[int], None]) -> pa.
 def _exactly(values: list[Any], kind: pa.DataType) -> pa.Array:
     """Arrow checks ranges. Classes are checked here, because Arrow would turn 19.99 into 19."""
     classes = set(map(type, values)) - {NoneType}
+    if kind == TEXT:
+        return pa.array(map(_text, values), kind)
     if needs_digits(kind):
-        if classes - {msgspec.Raw} and msgspec.json.decode(msgspec.json.encode(values)) != values:
-            raise ValueError("JSON cannot represent this MessagePack value")
+        if classes - {msgspec.Raw}:
+            _check_is_json(values)
         return _json(values) if kind == JSON else _decimals(values, kind)
     if pa.types.is_list(kind) and classes <= {list}:
         flat = _exactly(list(chain.from_iterable(filter(None, values))), kind.value_type)
@@ -94,6 +101,27 @@ def _exactly(values: list[Any], kind: pa.DataType) -> pa.Array:
     if classes <= ({datetime} if kind == _NAMED["TIMESTAMPTZ"] else _CLASSES.get(kind, set())):
         return pa.array(values, kind)
     raise TypeError(kind)
+
+
+def _check_is_json(value: Any) -> None:
+    if msgspec.json.decode(msgspec.json.encode(value)) != value:
+        raise ValueError("JSON cannot represent this MessagePack value")
+
+
+def _text(value: Any) -> str | None:
+    if isinstance(value, msgspec.Raw):
+        try:
+            value = _STRING.decode(value)
+        except msgspec.DecodeError:
+            return bytes(value).decode()
+    if value is None or isinstance(value, str):
+        return value
+    if isinstance(value, float):
+        return repr(value)  # JSON has no NaN.
+    if isinstance(value, bytes | datetime):
+        return str(msgspec.to_builtins(value))
+    _check_is_json(value)
+    return str(msgspec.json.encode(value), "utf-8")
 
 
 def _json(values: list[Any]) -> pa.Array:
@@ -111,7 +139,10 @@ def _decimals(values: list[Any], kind: pa.DataType) -> pa.Array:
 
 
 class Inference:
-    """The type for all values of a field so far. Strings stay strings, whatever they look like."""
+    """The type for all values of a field so far. Strings stay strings, whatever they look like.
+
+    A value that could not be decoded is added as a msgspec.Raw.
+    """
 
     def __init__(self) -> None:
         self._classes: set[type] = set()
@@ -124,12 +155,25 @@ class Inference:
             integers = list(filter(int.__instancecheck__, values))
             self._low, self._high = min(self._low, min(integers)), max(self._high, max(integers))
 
+    def discard_objects(self) -> None:
+        self._classes.discard(dict)
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._classes
+
+    @property
+    def has_undecodable(self) -> bool:
+        return msgspec.Raw in self._classes
+
     @property
     def name(self) -> str:
-        # Numbers never become JSON, in which DuckDB finds 19.99 equal to 20, and 5 greater than 10.
-        if float in self._classes:
-            return "DOUBLE"
-        if int in self._classes:
+        classes, largest = self._classes, max(-self._low, self._high)
+        if classes == {int} and largest < 10**38:
             return "BIGINT" if self._low >= -(2**63) and self._high < 2**63 else "DECIMAL(38,0)"
+        if float in classes and classes <= {int, float} and largest <= _MAX_EXACT_DOUBLE:
+            return "DOUBLE"
         simple = {str: "VARCHAR", bool: "BOOLEAN", bytes: "BLOB", datetime: "TIMESTAMPTZ"}
-        return next((name for kind, name in simple.items() if self._classes == {kind}), "JSON")
+        # Numbers never become JSON, in which DuckDB finds 19.99 equal to 20, and 5 greater than 10.
+        mixed = "JSON" if classes <= {str, bool, list, dict} else "TEXT"
+        return next((name for kind, name in simple.items() if classes == {kind}), mixed)

@@ -14,7 +14,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from cacheservice.client.sql.columns import MISFIT_ERRORS, arrow_type, needs_digits
+from cacheservice.client.sql.columns import MISFIT_ERRORS, TEXT, arrow_type, needs_digits
 from cacheservice.client.values.values import COMPRESSED, decompress
 
 Format = Literal["json", "msgpack", "text"]
@@ -26,6 +26,7 @@ _COMPRESSED_SLICE_BYTES = 32 * 1024
 _TYPED_START = '{"schema":"'
 _TYPED = r'(?s)^\{"schema":"[0-9a-f]{16}","value":(.*)\}$'
 """What PydanticCodec puts around a value."""
+_OBJECT_START = {"json": re.compile(rb"[ \t\r\n]*\{"), "msgpack": re.compile(rb"[\x80-\x8f\xde\xdf]")}
 _PAIRS = json.JSONDecoder(object_pairs_hook=list, parse_int=str)
 
 
@@ -75,9 +76,25 @@ def whole(values: list[Any], form: Format, type_name: str | None, misfit: Misfit
         return each(msgspec.msgpack.decode, values, misfit)
     if form == "text" and kind == pa.binary():
         return values
-    if form == "text" and (kind == pa.string() or pa.types.is_temporal(kind)):
+    if form == "text" and (kind in (pa.string(), TEXT) or pa.types.is_temporal(kind)):
         return each(bytes.decode, values, misfit)
+    if kind == TEXT:  # It also takes text that is not JSON.
+        return [None if value is None else msgspec.Raw(bytes(value)) for value in values]
     return each(msgspec.json.Decoder(msgspec.Raw if needs_digits(kind) else Any).decode, values, misfit)
+
+
+def is_object(value: bytes | None, form: Format) -> bool:
+    """Whether the encoded value begins like an object."""
+    return bool(value and form != "text" and _OBJECT_START[form].match(value))
+
+
+def sample(values: list[Any], form: Format) -> list[Any]:
+    """Decodes values for inference. One that cannot be decoded becomes a msgspec.Raw."""
+    failed: list[int] = []
+    decoded = whole(values, form, None, lambda row, _: failed.append(row))
+    for row in failed:
+        decoded[row] = msgspec.Raw(values[row])
+    return decoded
 
 
 def fields(values: list[Any], form: Format, types: Mapping[str, str], misfit: Misfit) -> dict[str, list[Any]]:

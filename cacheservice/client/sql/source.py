@@ -35,7 +35,10 @@ _TYPES = METADATA | {
 }
 _BATCHES_AHEAD = 2
 _EXAMPLES = 10
-_REMEDY = "Declare the table's format or columns, or set on_misfit to null (--tables, --on-misfit)."
+_REMEDY = (
+    "Declare the table's format or columns (--tables); the type TEXT holds numbers, text and JSON alike."
+    " To lose such values instead, and have them counted, set on_misfit to null (--on-misfit)."
+)
 
 
 @dataclass

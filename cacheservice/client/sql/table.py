@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import KW_ONLY, dataclass, field, replace
-from itertools import chain, repeat
+from itertools import chain, compress, count, repeat
 from typing import Any, Literal, TypedDict, get_args
 
 import msgspec
@@ -15,8 +15,18 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from cacheservice.client.export import Partition
-from cacheservice.client.sql.columns import Inference, arrow_type, to_array
-from cacheservice.client.sql.decoding import Format, Misfit, each, fields, in_slices, unwrap, whole
+from cacheservice.client.sql.columns import TEXT, Inference, arrow_type, to_array
+from cacheservice.client.sql.decoding import (
+    Format,
+    Misfit,
+    each,
+    fields,
+    in_slices,
+    is_object,
+    sample,
+    unwrap,
+    whole,
+)
 from cacheservice.client.sql.source import METADATA, Connect, Reading, Report
 from cacheservice.client.values.arguments import checked_text
 from cacheservice.errors import InvalidArgument
@@ -78,6 +88,8 @@ class Table:
     partial: bool = False
     """Whether to go on if a part of the cluster cannot be read, instead of raising Unavailable."""
     partition: Partition = field(default_factory=Partition)
+    _other_values: str | None = field(default=None, repr=False)
+    """The inferred column for the values that are not objects, in a table that also has objects."""
     report: Report = field(default_factory=Report, init=False, repr=False)
     """The report of the latest `read` or Arrow stream. That of a query is in its result."""
 
@@ -168,7 +180,7 @@ class Table:
         Neither `ID` nor `id` keeps its name: a query for one of them would silently read the other.
         """
         reserved = Counter(map(str.lower, self._types))
-        taken = {"", *self._fixed, *(name for name, count in reserved.items() if count > 1)}
+        taken = {"", *self._fixed, *(name for name, uses in reserved.items() if uses > 1)}
         names = {}
         for name in self._types:
             column = name.replace("\0", "_")
@@ -179,10 +191,10 @@ class Table:
         return names
 
     def infer(self, reading: Reading) -> None:
-        """Sets `columns` from all rows, unless it is set. Misfits are left to the read that follows."""
+        """Sets `columns` to types that hold the values of all rows, unless it is set."""
         if self.columns is not None:
             return
-        if self._format == "text" and self.kind != "hash":
+        if self._format == "text" and _CONTENT[self.kind] == "members":
             self.columns = "VARCHAR"
             return
         found: defaultdict[str | None, Inference] = defaultdict(Inference)
@@ -192,8 +204,29 @@ class Table:
                 if len(found) - (None in found) > MAX_INFERRED_COLUMNS:
                     bound = f"declared for a table of more than {MAX_INFERRED_COLUMNS} fields"
                     raise InvalidArgument.of("columns", bound, f"none for {self.prefix!r}")
-        types = {name: found[name].name for name in sorted(name for name in found if name is not None)}
-        self.columns = found[None].name if not types and None in found else types
+        types = {name: self._type(found[name]) for name in sorted(name for name in found if name is not None)}
+        if self.kind == "hash" or (None not in found and self._format != "text"):
+            self.columns = types
+        elif types:
+            found[None].discard_objects()
+            if not found[None].is_empty:
+                self._other_values = "value"
+                while self._other_values in map(str.lower, types):
+                    self._other_values += "_"
+                types[self._other_values] = found[None].name
+            self.columns = types
+        elif (
+            found[None].has_undecodable and self._format == "json" and not (self.format or self._codec_format)
+        ):
+            self.format = "text"  # JSON was only a guess.
+            self.infer(reading)
+        else:
+            self.columns = self._type(found[None])
+
+    def _type(self, values: Inference) -> str:
+        if self._format == "text":
+            return "BLOB" if values.has_undecodable else "VARCHAR"
+        return values.name
 
     def _samples(self, batch: pa.RecordBatch) -> Iterator[tuple[str | None, list[Any]]]:
         """Yields the decoded values of each field, and under None the whole values."""
@@ -201,17 +234,19 @@ class Table:
             for name in batch["members"].values.unique().to_pylist():
                 if (text := name.decode(errors="ignore")).encode() != name:
                     raise InvalidArgument.of("columns", "declared if a field's name is not UTF-8", repr(name))
-                yield text, self._whole(_hash_field(batch, text), None, _ignore)
+                yield text, sample(self._encoded(_hash_field(batch, text), None, _ignore), self._format)
             return
         stored = batch[_CONTENT[self.kind]]
         encoded = self._encoded(stored if self.kind == "value" else stored.values, None, _ignore)
-        failed: list[bytes | None] = []
-        values = whole(encoded, self._format, None, lambda row, _: failed.append(encoded[row]))
+        values = sample(encoded, self._format)
+        for row in compress(count(), map(msgspec.Raw.__instancecheck__, values)):
+            if is_object(encoded[row], self._format):  # Its other fields may be sound.
+                split = getattr(msgspec, self._format).Decoder(dict[str, msgspec.Raw]).decode
+                [raws] = each(split, [encoded[row]], _ignore, {})
+                values[row] = dict(
+                    zip(raws, sample(list(map(bytes, raws.values())), self._format), strict=True)
+                )
         yield None, values
-        # A read skips the fields that it does not need, so it may succeed with these rows.
-        split = getattr(msgspec, self._format).Decoder(dict[str, msgspec.Raw]).decode
-        for found in each(split, failed, _ignore, {}):
-            yield from ((name, whole([raw], self._format, None, _ignore)) for name, raw in found.items())
         objects = list(filter(dict.__instancecheck__, values))
         for name in filter(str.__instancecheck__, set(chain.from_iterable(objects))):
             yield name, list(map(dict.get, objects, repeat(name)))
@@ -270,8 +305,20 @@ class Table:
         elif isinstance(self.columns, str):
             found = {name: self._whole(stored, kind, misfit) for name, kind in types.items()}
         else:
-            found = fields(self._encoded(stored, None, misfit), self._format, types, misfit)
+            found = self._split(self._encoded(stored, None, misfit), types, misfit)
         return {name: typed(name, values) for name, values in found.items()}
+
+    def _split(self, values: list[Any], types: dict[str, str], misfit: Misfit) -> dict[str, list[Any]]:
+        """Returns the fields of the objects, and the other values if they have a column."""
+        form, column = self._format, self._other_values
+        if column is None:
+            return fields(values, form, types, misfit)
+        objects = [value if is_object(value, form) else None for value in values]
+        found = fields(objects, form, {name: types[name] for name in types if name != column}, misfit)
+        if column in types:
+            others = [None if taken else value for value, taken in zip(values, objects, strict=True)]
+            found[column] = whole(others, form, types[column], misfit)
+        return found
 
     def _whole(self, stored: pa.Array, type_name: str | None, misfit: Misfit) -> list[Any]:
         return whole(self._encoded(stored, type_name, misfit), self._format, type_name, misfit)
@@ -280,7 +327,7 @@ class Table:
         """Returns the bytes that the application or its codec wrote."""
         if _CONTENT[self.kind] != "members":
             values = unwrap(stored, self._format, misfit)
-        elif self._format == "text" and arrow_type(type_name or "VARCHAR") == pa.string():
+        elif self._format == "text" and arrow_type(type_name or "VARCHAR") in (pa.string(), TEXT):
             values = stored.to_pylist()  # Escaped like keys, so that the two can be joined.
         else:
             values = list(map(unescape, stored.to_pylist()))
