@@ -14,11 +14,20 @@ from pydantic import ByteSize, TypeAdapter
 
 from cacheservice.cli.connecting import open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
-from cacheservice.cli.output import DEFAULT_TARGET, Target, duration_parser, fail, pluralize, split_targets
+from cacheservice.cli.output import (
+    DEFAULT_TARGET,
+    Target,
+    duration_parser,
+    fail,
+    pluralize,
+    run,
+    split_targets,
+)
 from cacheservice.tools.follow.follower import Config, Follower
 from cacheservice.tools.follow.invalidator import Invalidator
 from cacheservice.tools.follow.mapping import Table, parse_mapping
-from cacheservice.tools.follow.problems import describe
+from cacheservice.tools.follow.problems import Problem, describe
+from cacheservice.tools.follow.sample import Kinds, sample_entries
 from cacheservice.tools.follow.source import Source
 from cacheservice.tools.follow.status import Status, serve_status
 from cacheservice.util.address import split_address
@@ -49,7 +58,8 @@ def follow(
         str, typer.Option(help="PostgreSQL's publication with the tables.")
     ] = "cacheservice",
     check: Annotated[
-        bool, typer.Option("--check", help="Only print what the database lacks, and the SQL that adds it.")
+        bool,
+        typer.Option("--check", help="Only print what the database lacks, and keys that no row invalidates."),
     ] = False,
     max_lag: Annotated[
         float,
@@ -83,6 +93,8 @@ def follow(
         if check:
             try:
                 problems = follower.check()
+                if all(each.is_note for each in problems):
+                    problems += _sample(target, source.column_kinds(config.tables))
             except follower.failures as error:
                 fail(describe(error))
         else:
@@ -95,6 +107,14 @@ def follow(
     if count := sum(not each.is_note for each in problems):
         fail(f"found {pluralize(count, 'problem')}; further steps may follow, so check again")
     print(f"ready to follow {pluralize(len(config.tables), 'table')}")
+
+
+def _sample(target: str, tables: Kinds) -> list[Problem]:
+    async def sample() -> list[Problem]:
+        async with open_client(split_targets(target)) as cache:
+            return await sample_entries(cache, tables)
+
+    return run(sample())
 
 
 def _source(url: str, timeout: float, publication: str, max_wal: int) -> Source:

@@ -538,8 +538,8 @@ class Client(Commands[Value]):
 
         Names in braces are parameters of the function. Different arguments always give different keys, and
         keys that would be too long end with a hash; `user.key(1, 2)` returns the key. `key` may also be a
-        function that takes the arguments and returns the key. Tags contain the arguments as formatted by
-        str().
+        function that takes the arguments and returns the key. An argument in a template that is not of its
+        declared type, such as "42" for an int, is converted before the function gets it, or raises TypeError.
 
         A template must contain every parameter, including `self`, `cls`, `*args` and `**kwargs`; otherwise
         decorating raises ValueError. `ignore` names the parameters that do not affect the result, such as

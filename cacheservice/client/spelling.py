@@ -1,15 +1,23 @@
-"""How `cached` and the adapters escape and shorten keys and tags.
+"""How values are spelled in the templates of keys and tags, and how those are escaped and shortened.
 
-`cacheservice follow` must arrive at the same names, so a new rule also belongs in its `Template.render`.
+`cached`, the adapters and `cacheservice follow` must arrive at the same names, so they all use `spell`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from hashlib import sha256
-from typing import Final
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from numbers import Number
+from pathlib import PurePath
+from string import Formatter
+from typing import Any, Final
+from uuid import UUID
 
 from cacheservice.limits import MAX_TAG_BYTES
 
@@ -25,6 +33,128 @@ _MARKED: Final = re.compile(r"None|'.*|\w+\(.*\)|", re.DOTALL)
 """Text forms of values other than str. A str that looks like one of them is quoted."""
 _HASH_ROOM: Final = 65 + 4
 """Bytes kept free for a hash. Hashed keys are longer than all others, so the two never collide."""
+
+_ADDRESSES: Final = (IPv4Address, IPv4Network, IPv6Address, IPv6Network)
+SCALARS: Final = (str, bytes, Number, UUID, date, time, timedelta, PurePath, *_ADDRESSES)
+"""Types within which different values are always spelled differently."""
+_UUID: Final = re.compile(r"^(\w{8})(\w{4})(\w{4})(\w{4})(\w{12})$")
+FORMATS: Final[dict[str, Callable[[str], str]]] = {
+    "text": str,
+    "lower": str.lower,
+    "hex": lambda text: text.removeprefix("\\x").replace("-", ""),
+    "date": lambda text: text.partition(" ")[0],
+    "uuid": lambda text: _UUID.sub(r"\1-\2-\3-\4-\5", text.removeprefix("\\x")),
+}
+"""The formats of placeholders besides YES/NO. Each takes a value as PostgreSQL prints it."""
+_BASE_VALUES: Final[dict[type, Callable[[Any], object]]] = {
+    bool: bool,
+    int: int.__int__,
+    str: str.__str__,
+    float: float.__float__,
+    Decimal: Decimal,
+    UUID: lambda value: UUID(int=value.int),
+    datetime: lambda value: datetime.combine(value, value.timetz()),
+    date: lambda value: date(value.year, value.month, value.day),
+    time: lambda value: time(value.hour, value.minute, value.second, value.microsecond, value.tzinfo),
+    bytes: lambda value: bytes(memoryview(value)),
+    bytearray: bytes,
+    memoryview: bytes,
+}
+"""Copies an instance of a subclass, which may print differently, to the base class."""
+_PADDED_FRACTION: Final = re.compile(r"[-0-9: ]+\.[0-9]*0")
+_MAX_EXPONENT: Final = 1_000
+"""Larger numbers keep their exponent, so that a short argument cannot make a huge key."""
+
+
+def spell(value: Any, form: str = "") -> str:
+    """Returns the text of a value in the placeholder `{name:form}`.
+
+    An enum is spelled as its value, a subclass as its base class, and bytes in hexadecimal. `form` is one of
+    FORMATS, two words such as "yes/no" for a boolean, or a format of Python. Raises TypeError or ValueError
+    if it does not apply to the value.
+    """
+    if not form and type(value) in (int, str):
+        return str(value)
+    base = _base_value(value)
+    if base is None:
+        return "None"
+    if not form:
+        return base.hex() if isinstance(base, bytes) else str(base)
+    if form in FORMATS:
+        return FORMATS[form](_database_text(base))
+    if form.count("/") == 1 and isinstance(base, int) and base in (0, 1):
+        return form.split("/")[not base]
+    return format(value, form)
+
+
+def spell_column(text: str | None, form: str) -> set[str]:
+    """Returns the spellings of a column's value, given as PostgreSQL prints it.
+
+    An application may hold a CHAR with or without its padding, and 1.5 for 1.50.
+    """
+    if text is None:
+        return {spell(None)}
+    if "/" in form:
+        return {spell(text == "t", form)}
+    return {spell(text, form), spell(_unpadded(text), form)}
+
+
+def spell_tag(template: str, values: Mapping[str, Any]) -> list[str]:
+    """Returns the tag, and the one that an f-string gives if that differs: people invalidate tags by hand."""
+    tag = _TAGS.vformat(template, (), values)
+    try:
+        written = template.format_map(values)
+    except (TypeError, ValueError):
+        return [tag]
+    return [tag] if written == tag else [tag, written]
+
+
+class _TagFormatter(Formatter):
+    def format_field(self, value: Any, format_spec: str) -> str:
+        return spell(value, format_spec)
+
+
+_TAGS: Final = _TagFormatter()
+
+
+def _base_value(value: Any) -> Any:
+    while isinstance(value, Enum):
+        value = value.value
+    for kind, copy in _BASE_VALUES.items():
+        if issubclass(type(value), kind):  # Not isinstance, which a lazy proxy passes.
+            base = copy(value)
+            if type(value) is kind or kind is float or value == base:
+                return base
+            raise TypeError(
+                f"a {type(value).__name__} holds more than a {kind.__name__}: put the attributes that tell"
+                " such values apart into the template"
+            )
+    return value
+
+
+def _database_text(value: Any) -> str:
+    """Returns the value as PostgreSQL prints it in UTC, without zeros at the end of a fraction."""
+    if isinstance(value, bool):
+        return "t" if value else "f"
+    if isinstance(value, bytes):
+        return "\\x" + value.hex()
+    if isinstance(value, Decimal) and abs(value.adjusted()) < _MAX_EXPONENT:
+        return _unpadded(format(value, "f")) if value else "0"
+    if isinstance(value, float):
+        return _unpadded(str(value))
+    if isinstance(value, datetime) and value.utcoffset() is not None:
+        return _unpadded(str(value.astimezone(UTC).replace(tzinfo=None))) + "+00"
+    if isinstance(value, datetime | time):
+        return _unpadded(str(value))
+    if isinstance(value, timedelta) or not isinstance(value, SCALARS):
+        raise TypeError(f"the formats {', '.join(FORMATS)} do not apply to a {type(value).__name__}")
+    return str(value)
+
+
+def _unpadded(text: str) -> str:
+    if text.endswith("0") and _PADDED_FRACTION.fullmatch(text):
+        return text.rstrip("0").removesuffix(".")
+    return text.rstrip(" ")
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,35 +8,38 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-import sys
 import types
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
-from datetime import date, time, timedelta, tzinfo
+from datetime import tzinfo
 from enum import Enum
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
-from numbers import Number
-from pathlib import PurePath
 from string import Formatter
 from types import MethodType
 from typing import (
     Any,
     Final,
     Generic,
-    NewType,
+    NamedTuple,
     NoReturn,
     ParamSpec,
     TypeVar,
-    Union,
     cast,
     get_args,
     get_origin,
     get_type_hints,
 )
-from uuid import UUID
 
-from cacheservice.client.spelling import KeyLayout, bounded, quote_if_ambiguous
+from cacheservice.client.loading.parameters import (
+    Declared,
+    attribute_type,
+    converted,
+    globals_of,
+    parameter_type,
+    signature_of,
+)
+from cacheservice.client.spelling import SCALARS, KeyLayout, bounded, quote_if_ambiguous, spell, spell_tag
 from cacheservice.client.values.codecs import Codec
 from cacheservice.client.values.typed import allows_none, codec_for_result, follows_annotations, has_type
 from cacheservice.client.values.values import Values
@@ -137,12 +140,8 @@ def _return_type(function: Callable[..., Any]) -> Any:
     annotation = signature_of(function).return_annotation
     if annotation is inspect.Signature.empty:
         return Any
-    while isinstance(function := inspect.unwrap(function), functools.partial):
-        function = function.func
-    module = sys.modules.get(function.__module__)
-    names = getattr(function, "__globals__", getattr(module, "__dict__", {}))
     holder = types.SimpleNamespace(__annotations__={"return": annotation})
-    declared = get_type_hints(holder, names, {}, include_extras=True)["return"]
+    declared = get_type_hints(holder, globals_of(function), {}, include_extras=True)["return"]
     return get_args(declared)[-1] if get_origin(declared) in (Awaitable, Coroutine) else declared
 
 
@@ -219,8 +218,8 @@ def _through_cache(
     """Wraps the function. `key` and `invalidate` of the wrapper insert the arguments `before`."""
 
     def begin(arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
-        call = functools.partial(function, *arguments, **keywords)
-        return read(keys.key(arguments, keywords), keys.tags(arguments, keywords), call)
+        call = keys.call(arguments, keywords)
+        return read(call.key, keys.tags(call), functools.partial(function, *call.arguments, **call.keywords))
 
     def call_sync(*arguments: Any, **keywords: Any) -> Any:
         try:
@@ -264,29 +263,25 @@ _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYW
 _BY_POSITION: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _BY_NAME: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
-_UNAMBIGUOUS_TYPES: Final = (
-    Number,
-    UUID,
-    date,
-    time,
-    timedelta,
-    PurePath,
-    IPv4Address,
-    IPv4Network,
-    IPv6Address,
-    IPv6Network,
-)
-"""Types whose different values always have different text forms."""
 _PLAIN: Final = frozenset((int, float, bool))
 _NUMBER: Final = re.compile(r"-?([0-9]+(\.[0-9]+)?(e[+-]?[0-9]+)?|inf)|nan|True|False", re.ASCII)
+
+
+class Call(NamedTuple):
+    """A call's key, and the converted arguments from which it was made."""
+
+    key: str
+    named: Mapping[str, Any]
+    arguments: Sequence[Any]
+    keywords: Mapping[str, Any]
 
 
 class CallKeys:
     """Builds the keys and the tags for a function's calls.
 
     `key` is a template such as "user:{user_id}", or a function that takes the arguments and returns the key.
-    Keys that would be too long end with a hash of the whole. Tags are templates too, but contain the
-    arguments as formatted by str(), because people write them by hand to invalidate.
+    Keys that would be too long end with a hash of the whole. Tags are templates too, but without escapes,
+    quotes and names of types, because people write them by hand to invalidate.
     """
 
     def __init__(
@@ -300,46 +295,64 @@ class CallKeys:
 
         Raises ValueError if the template leaves out another one, or if a name is not a parameter.
         """
+        self._function = function
         self._name = getattr(function, "__qualname__", repr(function))
         self._signature = signature_of(function)
         self._names = tuple(self._signature.parameters)
         self._is_positional = all(each.kind in _BY_POSITION for each in self._signature.parameters.values())
         self._tags = tuple(tags)
         ignored = tuple(ignore)
-        for template in (*((key,) if isinstance(key, str) else ()), *self._tags):
+        templates = (*((key,) if isinstance(key, str) else ()), *self._tags)
+        self._fields = {name for template in templates for name in _field_names(template)}
+        for template in templates:
             self._check_parameters(repr(template), map(_parameter_of, _field_names(template)))
         self._check_parameters("ignore", ignored)
-        self._build: Callable[..., str]
+        self._key: _Template | Callable[..., str]
         if isinstance(key, str):
             self._check_complete(key, ignored)
-            self._template = _Template.of(key, _declared_types(function))
-            self._build = self._from_template
+            self._key = _Template.of(key)
         elif not callable(key):
             raise TypeError(f"key must be a template or a function, not {type(key).__name__}")
         elif ignored:
             raise ValueError("ignore applies to key templates only: a key function receives all arguments")
         else:
-            self._build = _with_defaults_of(self._signature, key)
+            self._key = _with_defaults_of(self._signature, key)
 
     def key(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> str:
-        """Returns the key for a call with these arguments.
+        return self.call(arguments, keywords).key
 
-        Raises TypeError if the function does not accept them, or if the text form of an argument may be the
-        same for different values.
+    def call(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Call:
+        """Converts the arguments in the templates to their declared types, and names the call.
+
+        Raises TypeError if the function does not accept them, if one cannot be converted, or if the text form
+        of one may be the same for different values.
         """
-        key = self._build(*arguments, **keywords)
-        if not isinstance(key, str):
+        needs_names = self._tags or isinstance(self._key, _Template)
+        named = self._named(arguments, keywords) if needs_names else {}
+        for name, declared in self._declared.items():
+            if isinstance(declared, type) and type(given := named[name]) is not declared:
+                named[name] = converted(given, declared, name)
+                if named[name] is not given:  # Else the result for "42" would be served for 42.
+                    bound = inspect.BoundArguments(self._signature, OrderedDict(named))
+                    arguments, keywords = bound.args, bound.kwargs
+        if isinstance(self._key, _Template):
+            key = self._key.render(named, self._declared)
+        elif not isinstance(key := self._key(*arguments, **keywords), str):
             raise TypeError(f"the key function of {self._name} must return str, not {type(key).__name__}")
-        return bounded(key)
+        return Call(bounded(key), named, arguments, keywords)
 
-    def tags(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> tuple[str, ...]:
-        if not self._tags:
-            return ()
-        named = self._named(arguments, keywords)
-        return tuple(tag.format(**named) for tag in self._tags)
+    def tags(self, call: Call) -> tuple[str, ...]:
+        return tuple([tag for template in self._tags for tag in spell_tag(template, call.named)])
 
-    def _from_template(self, *arguments: Any, **keywords: Any) -> str:
-        return self._template.render(self._named(arguments, keywords))
+    @functools.cached_property
+    def _declared(self) -> dict[str, Declared]:
+        """Evaluated at the first call, because a type may be defined after the function."""
+        parameters = self._signature.parameters
+        return {
+            name: parameter_type(self._function, parameters[name])
+            for name in parameters
+            if name in self._fields
+        }
 
     def _named(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
         if self._is_positional and not keywords and len(arguments) == len(self._names):
@@ -410,16 +423,46 @@ def _with_defaults_of(signature: inspect.Signature, key: Callable[..., str]) -> 
 @dataclass(frozen=True, slots=True)
 class _Field:
     name: str
-    declared: type | None
-    """The parameter's declared type. Values of this type are formatted without its name."""
     conversion: str | None
     format: str
 
-    def text(self, named: Mapping[str, Any]) -> str:
+    def text(self, named: Mapping[str, Any], declared: Declared) -> str:
+        """`declared` is the type of the parameter, to which its argument has been converted."""
         value = named[self.name] if self.name in named else Formatter().get_field(self.name, (), named)[0]
-        if not (self.conversion or self.format):
-            return _text(value, self.declared, self.name)
-        return format(Formatter().convert_field(value, self.conversion), self.format)
+        if self.conversion:
+            return format(Formatter().convert_field(value, self.conversion), self.format)
+        if value is None:
+            return spell(None)
+        if not self.format and self.name not in named:
+            declared = self._attribute_type(named, value)
+            if isinstance(declared, type):
+                value = self._equal_value(value, declared)
+        if self.format or isinstance(declared, type):
+            return quote_if_ambiguous(spell(value, self.format))
+        text = _undeclared_text(value, self.name)
+        if declared and isinstance(value, (*SCALARS, Enum)) and text != quote_if_ambiguous(spell(value)):
+            raise TypeError(
+                f"the type {declared.annotation} of {{{self.name}}} is unknown at run time: import it at the"
+                f" top of the module, or write {{{self.name}:text}}"
+            )
+        return text
+
+    def _attribute_type(self, named: Mapping[str, Any], value: Any) -> Declared:
+        path, _, attribute = self.name.rpartition(".")
+        if self.name.endswith("]"):
+            return None
+        owner = Formatter().get_field(path, (), named)[0]
+        return attribute_type(owner.__class__, attribute, value.__class__)
+
+    def _equal_value(self, value: Any, declared: type) -> Any:
+        """The function gets the attribute as it is, so only an equal value may stand for it in the key."""
+        fitting = converted(value, declared, self.name)
+        if fitting is not value and fitting != value:
+            raise TypeError(
+                f"{{{self.name}}} is declared as {declared.__name__}, but is a {type(value).__name__}:"
+                f" convert it, or write {{{self.name}:text}}"
+            )
+        return fitting
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,34 +473,24 @@ class _Template:
     fields: tuple[_Field, ...]
 
     @classmethod
-    def of(cls, template: str, declared: Mapping[str, type]) -> _Template:
+    def of(cls, template: str) -> _Template:
         literals, found = [""], []
         for literal, name, spec, conversion in Formatter().parse(template):
             literals[-1] += literal
             if name is not None:
-                found.append(_Field(name, declared.get(name), conversion, spec or ""))
+                found.append(_Field(name, conversion, spec or ""))
                 literals.append("")
         return cls(KeyLayout.of(literals), tuple(found))
 
-    def render(self, named: Mapping[str, Any]) -> str:
-        return self.layout.join([field.text(named) for field in self.fields])
+    def render(self, named: Mapping[str, Any], declared: Mapping[str, Declared]) -> str:
+        return self.layout.join([field.text(named, declared.get(field.name)) for field in self.fields])
 
 
-def _text(value: Any, declared: type | None, name: str) -> str:
-    """Formats a value so that no other value has the same text: 1 and "1" differ, and so do None and "None".
-
-    Values of the declared type look as in str(), and so do numbers and text without a declared type, unless
-    they could be mistaken for something else.
-    """
-    kind = type(value)
-    if value is None:
-        return "None"
-    if kind is str:
-        looks_other = _NUMBER.fullmatch(value) if declared is None else declared is not str
-        return f"'{value}'" if looks_other else quote_if_ambiguous(value)
-    if (declared is None and kind in _PLAIN) or (kind is declared and isinstance(value, _UNAMBIGUOUS_TYPES)):
-        return str(value)
-    return _literal(value, name)
+def _undeclared_text(value: Any, name: str) -> str:
+    """Formats a value so that no value of any type has the same text: 1 and "1" differ."""
+    if type(value) is str:
+        return f"'{value}'" if _NUMBER.fullmatch(value) else quote_if_ambiguous(value)
+    return spell(value) if type(value) in _PLAIN else _literal(value, name)
 
 
 def _literal(value: Any, name: str) -> str:
@@ -470,8 +503,8 @@ def _literal(value: Any, name: str) -> str:
         return f"{kind}({value.value if value.name is None else value.name})"
     if isinstance(value, str | bytes | bytearray | memoryview):
         return f"{kind}({(value.tobytes() if isinstance(value, memoryview) else value)!r})"
-    if isinstance(value, _UNAMBIGUOUS_TYPES):
-        return f"{kind}({value})"
+    if isinstance(value, SCALARS):
+        return f"{kind}({value!s})"
     if isinstance(value, tzinfo) and type(value).__repr__ is not object.__repr__:
         return f"{kind}({value!r})"  # Two time zones may have the same name, which str() gives.
     if is_dataclass(value) and not isinstance(value, type):
@@ -488,38 +521,3 @@ def _literal(value: Any, name: str) -> str:
             f" them apart, such as {{{name}.id}}, or {{{name}!s}} if its text does, or give a function as key"
         )
     return f"{kind}({','.join(parts)})"
-
-
-def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """Returns the signature, even if annotations name types that are imported only for type checkers."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
-
-
-def _declared_types(function: Callable[..., Any]) -> dict[str, type]:
-    """Returns the classes of the parameters that are annotated with a class, or with a class and None."""
-    try:
-        hints = get_type_hints(function)
-    except Exception:
-        # Some names are defined only for type checkers, or within a function. Those of built-in types
-        # suffice.
-        known: dict[Any, type] = {"str": str, "int": int, "float": float, "bool": bool}
-        given = {name: each.annotation for name, each in signature_of(function).parameters.items()}
-        hints = {
-            name: known.get(hint, hint)
-            for name, hint in given.items()
-            if isinstance(hint, str | type) and hint is not inspect.Parameter.empty
-        }
-    return {name: kind for name, hint in hints.items() if (kind := _class_of(hint)) is not None}
-
-
-def _class_of(hint: Any) -> type | None:
-    if get_origin(hint) in (Union, types.UnionType):
-        others = [part for part in get_args(hint) if part is not types.NoneType]
-        hint = others[0] if len(others) == 1 else None
-    while isinstance(hint, NewType):
-        hint = hint.__supertype__
-    return hint if isinstance(hint, type) and hint not in (Any, object) else None

@@ -23,7 +23,7 @@ from uuid import UUID
 from starlette.types import Scope
 
 from cacheservice.client.loading.load import CachingOptions
-from cacheservice.client.spelling import shorten, shorten_tag
+from cacheservice.client.spelling import shorten, shorten_tag, spell_tag
 from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, address_of, headers_of
 from cacheservice.contrib.shared_client import SharedClient
 
@@ -145,8 +145,13 @@ class Policy:
         written = scope.get("path_params", {})
         converted = {name: value for name, value in arguments.items() if isinstance(value, _SCALARS)}
         canonical = {name: _canonical(value) for name, value in {**converted, **written}.items()}
-        spellings = ({**converted, **written}, {**written, **converted}, canonical)
-        tags = [shorten_tag(tag.format_map(values)) for tag in self.options.tags for values in spellings]
+        tags = []
+        for template in self.options.tags:
+            tags += spell_tag(template, {**written, **converted})
+            for values in {**converted, **written}, canonical:
+                with suppress(ValueError):  # A format such as yes/no applies only to the converted value.
+                    tags += spell_tag(template, values)
+        tags = list(map(shorten_tag, tags))
 
         root = scope.get("app_root_path", scope.get("root_path", "")).rstrip("/")
         path = scope["path"]

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-import re
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import product
 from string import Formatter
 from typing import Any, Final, NamedTuple
 
-from cacheservice.client.spelling import KeyLayout, bounded, quote_if_ambiguous, shorten, shorten_tag
+from cacheservice.client.spelling import (
+    FORMATS,
+    KeyLayout,
+    bounded,
+    quote_if_ambiguous,
+    shorten,
+    shorten_tag,
+    spell_column,
+)
 from cacheservice.keys import to_text
 from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
 
-_UUID: Final = re.compile(r"^(\w{8})(\w{4})(\w{4})(\w{4})(\w{12})$")
-_FORMATS: Final[dict[str, Callable[[str], str]]] = {
-    "": str,
-    "text": str,
-    "lower": str.lower,
-    "hex": lambda text: text.removeprefix("\\x").replace("-", ""),
-    "date": lambda text: text.partition(" ")[0],
-    "uuid": lambda text: _UUID.sub(r"\1-\2-\3-\4-\5", text.removeprefix("\\x")),
-}
 _OPTIONS: Final = ("keys", "tags", "tagged_prefixes", "null", "gradual_flush_seconds")
 _GRADUAL_FLUSH_SECONDS: Final = 60
 _MAX_GRADUAL_FLUSH_SECONDS: Final = 3_600
@@ -34,12 +33,10 @@ class Field(NamedTuple):
     column: str
     format: str
 
-    def render(self, text: str) -> str:
-        """Converts a value from PostgreSQL's text form."""
-        true, slash, false = self.format.partition("/")
-        if slash:
-            return true if text == "t" else false
-        return _FORMATS[self.format](text)
+    def render(self, value: str | None, null: str | None) -> set[str]:
+        """Returns the spellings of a value in PostgreSQL's text form."""
+        texts = spell_column(value, self.format)
+        return texts | {null} if value is None and null is not None else texts
 
 
 @dataclass(frozen=True)
@@ -64,14 +61,14 @@ class Template:
 
         For most rows these are the same. Raises KeyError for a missing column.
         """
+        spellings = product(*[field.render(row[field.column], null) for field in self.fields])
+        return {name for texts in spellings for name in self._names(row, texts)}
+
+    def _names(self, row: Mapping[str, str | None], texts: tuple[str, ...]) -> set[str]:
         name, arguments = self.literals[0], []
-        for field, literal in zip(self.fields, self.literals[1:], strict=True):
-            value = row[field.column]
-            text = null if value is None else field.render(value)
-            if text is None:
-                return set()
+        for field, text, literal in zip(self.fields, texts, self.literals[1:], strict=True):
             name += text + literal
-            arguments.append(text if value is None else quote_if_ambiguous(text))
+            arguments.append(text if row[field.column] is None else quote_if_ambiguous(text))
         if self.is_tag:
             names = {name, shorten_tag(name)}
         else:
@@ -90,7 +87,7 @@ class Table:
     tagged_prefixes: tuple[str, ...]
     """Prefixes of all keys whose entries carry this table's tags."""
     null: str | None
-    """The text for NULL. With None, a template with a NULL names nothing."""
+    """A text for NULL besides that of `cached`."""
     gradual_flush_seconds: int
     """The duration of a flush when no row is known to have changed. With 0 it is immediate."""
 
@@ -166,8 +163,8 @@ def _template(text: str, *, is_tag: bool) -> Template:
         if column is None:
             continue
         field = Field(column, spec or "")
-        if not column or conversion or not (field.format in _FORMATS or field.format.count("/") == 1):
-            formats = ", ".join(filter(None, _FORMATS))
+        if not column or conversion or not (field.format in ("", *FORMATS) or field.format.count("/") == 1):
+            formats = ", ".join(FORMATS)
             raise ValueError(f"{text!r}: expected {{column}} or {{column:FORMAT}}, with {formats} or YES/NO")
         fields.append(field)
         literals.append("")

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from cacheservice.tools.follow.mapping import Field, Table
 
 _TYPES: Final = {
-    "": {"int2", "int4", "int8", "text", "varchar", "uuid", "date", "enum"},
+    "": {"int2", "int4", "int8", "text", "varchar", "bpchar", "uuid", "date", "enum"},
     "hex": {"uuid", "bytea"},
     "uuid": {"uuid", "bytea", "text", "varchar", "bpchar"},
     "date": {"date", "timestamp", "timestamptz"},

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.problems import Problem
+from cacheservice.tools.follow.sample import Kinds
 from cacheservice.tools.follow.transactions import Transaction
 
 PATIENCE_SECONDS: Final = 2.0
@@ -80,5 +81,8 @@ class Source(Protocol):
 
     def other_problems(self, tables: Sequence[Table]) -> list[Problem]:
         """Returns the problems of single tables, and what a follower would have to wait for."""
+
+    def column_kinds(self, tables: Sequence[Table]) -> Kinds:
+        """Returns which values the mapped columns can have."""
 
     def open(self, tables: Sequence[Table]) -> AbstractContextManager[Feed]: ...

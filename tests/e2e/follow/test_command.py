@@ -91,6 +91,19 @@ def test_mistakes_in_templates_are_found(database: Postgres, check: Check) -> No
     assert all(part in output for part in ("{{{id}}}", "{b:True/False}", "g is generated", "no column y"))
 
 
+def test_entries_that_no_row_invalidates_are_found(
+    database: Postgres, check: Check, cache: SyncClient
+) -> None:
+    database.sql("CREATE TYPE plan AS ENUM ('PRO'); CREATE TABLE t (id int, x plan, PRIMARY KEY (id, x))")
+    database.sql(f"{PUBLISH} ADD TABLE t")
+    cache.set_many(dict.fromkeys(["t:1:PRO", "t:'2':PRO", "t:3:pro"], b""))
+    done = check("t:{id}:{x}")
+    assert done.exit_code == 1
+    assert all(part in done.output for part in ("2 of 3 sampled", "t:'2':PRO", "t:3:pro"))
+    cache.delete_many(["t:'2':PRO", "t:3:pro"])
+    assert check("t:{id}:{x}").exit_code == 0
+
+
 def test_settings_of_the_server_are_checked(check: Check) -> None:
     with Postgres(
         wal_level="replica", max_replication_slots=0, synchronous_standby_names="ANY 1 (*)"

@@ -295,6 +295,21 @@ def test_the_advice_leads_to_a_follower_that_cannot_read_tables(
     assert removed(cache, follow(url=url), database, "UPDATE users SET n = 1", BOTH) == "user:1"
 
 
+def test_entries_that_no_row_invalidates_are_found(
+    database: Mysql, node: NodeProcess, cache: SyncClient, tmp_path: Path
+) -> None:
+    database.sql("CREATE TABLE t (id INT PRIMARY KEY, x ENUM('PRO', 'it''s'), b BOOLEAN NOT NULL)")
+    (tmp_path / "m.toml").write_text("tables.t.keys = ['t:{id}:{x}:{b:y/n}']")
+    command = ["follow", database.url, "--check", f"--mapping={tmp_path}/m.toml", f"--target={node.address}"]
+    missed = ["t:'2':PRO:y", "t:3:pro:y", "t:4:PRO:None"]
+    cache.set_many(dict.fromkeys(["t:1:PRO:y", "t:1:it's:n", "t:1:None:y", *missed], b""))
+    done = CliRunner().invoke(app, command)
+    assert done.exit_code == 1
+    assert all(part in done.output for part in ("3 of 6 sampled", *missed))
+    cache.delete_many(missed)
+    assert CliRunner().invoke(app, command).exit_code == 0
+
+
 def test_a_view_is_invalidated_more_and_stops_no_table(
     database: Mysql, cache: SyncClient, follow: Follow
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -12,6 +13,7 @@ from cacheservice.tools.follow.mapping import Field, Table
 from cacheservice.tools.follow.mysql.database import Database
 from cacheservice.tools.follow.mysql.statements import Name
 from cacheservice.tools.follow.problems import Problem, brace_problems, fields_of, misfit
+from cacheservice.tools.follow.sample import ColumnKind, Kind
 from cacheservice.tools.follow.source import CannotFollow
 
 _TYPES: Final = {
@@ -26,6 +28,18 @@ _TYPES: Final = {
     "timestamp": "timestamptz",
 }
 """Their counterparts in PostgreSQL. mysql-replication does not give the others as the server prints them."""
+_KINDS: Final[dict[str, Kind]] = {
+    "int8": "integer",
+    "numeric": "decimal",
+    "bool": "boolean",
+    "uuid": "uuid",
+    "bytea": "bytes",
+    "date": "date",
+    "timestamp": "timestamp",
+    "timestamptz": "timestamp",
+    "enum": "enum",
+}
+_LABEL: Final = re.compile(r"'((?:[^']|'')*)'")
 _ENCODINGS: Final = {
     **dict.fromkeys(["utf8", "utf8mb3", "utf8mb4"], "utf-8"),
     "latin1": "cp1252",
@@ -48,6 +62,12 @@ class Column(NamedTuple):
     padded_bytes: int
     ignores_case: bool
     is_virtual: bool
+    is_nullable: bool
+
+    @property
+    def kind(self) -> ColumnKind:
+        labels = [label.replace("''", "'").replace("\\\\", "\\") for label in _LABEL.findall(self.declared)]
+        return ColumnKind(_KINDS.get(self.type, "text"), self.is_nullable, labels)
 
 
 class ForeignKey(NamedTuple):
@@ -166,7 +186,7 @@ class Catalog:
         query = self._database.query
         rows = query(
             "SELECT column_name, privileges, data_type, column_type, character_set_name, collation_name,"
-            f" character_octet_length, extra FROM information_schema.columns {_OF_TABLE}",
+            f" character_octet_length, extra, is_nullable FROM information_schema.columns {_OF_TABLE}",
             schema,
             name,
         )
@@ -240,7 +260,7 @@ class Catalog:
 
 
 def _column(
-    kind: str, declared: str, charset: str | None, collation: str | None, size: int, extra: str
+    kind: str, declared: str, charset: str | None, collation: str | None, size: int, extra: str, nullable: str
 ) -> Column:
     return Column(
         _TYPES.get(kind, ""),
@@ -249,6 +269,7 @@ def _column(
         size if kind == "binary" else 0,
         (collation or "").endswith("_ci"),
         "VIRTUAL" in (extra or ""),
+        nullable == "YES",
     )
 
 

@@ -14,6 +14,7 @@ from cacheservice.tools.follow.mysql.backlog import Backlog
 from cacheservice.tools.follow.mysql.catalog import Catalog, grant, server_problems, setting_problems
 from cacheservice.tools.follow.mysql.database import Database, Stream, connection_parameters, position_of
 from cacheservice.tools.follow.problems import Problem
+from cacheservice.tools.follow.sample import Kinds
 from cacheservice.tools.follow.source import CannotFollow
 from cacheservice.tools.follow.transactions import Transaction
 
@@ -49,6 +50,13 @@ class MysqlSource:
     def other_problems(self, tables: Sequence[Table]) -> list[Problem]:
         with closing(Database(self._parameters)) as database:
             return [*setting_problems(database), *Catalog(database, tables).problems]
+
+    def column_kinds(self, tables: Sequence[Table]) -> Kinds:
+        with closing(Database(self._parameters)) as database:
+            return {
+                table: {name: column.kind for name, column in columns.items()}
+                for table, columns in Catalog(database, tables).columns.items()
+            }
 
     @contextmanager
     def open(self, tables: Sequence[Table]) -> Iterator[MysqlFeed]:

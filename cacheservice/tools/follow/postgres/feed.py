@@ -18,7 +18,9 @@ from cacheservice.tools.follow.postgres import checks
 from cacheservice.tools.follow.postgres.backlog import Backlog, Snapshot
 from cacheservice.tools.follow.postgres.catalog import Definition, read_catalog, read_fingerprints
 from cacheservice.tools.follow.postgres.database import Database, Stream, connection_parameters, libpq_url
+from cacheservice.tools.follow.postgres.kinds import read_kinds
 from cacheservice.tools.follow.problems import Problem
+from cacheservice.tools.follow.sample import Kinds
 from cacheservice.tools.follow.source import PATIENCE_SECONDS, CannotFollow
 from cacheservice.tools.follow.transactions import Transaction
 
@@ -64,6 +66,10 @@ class PostgresSource:
                 time.sleep(PATIENCE_SECONDS / 20)
                 lasting.intersection_update(database.running_xids())
             return problems + [checks.transaction_problem(database, xid, _SLOT_WAITS) for xid in lasting]
+
+    def column_kinds(self, tables: Sequence[Table]) -> Kinds:
+        with closing(Database(self._parameters)) as database:
+            return read_kinds(database, tables)
 
     @contextmanager
     def open(self, tables: Sequence[Table]) -> Iterator[PostgresFeed]:

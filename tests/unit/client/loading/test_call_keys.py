@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, IntFlag
-from typing import Any, NewType
+from typing import TYPE_CHECKING, Any, Literal, NewType
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -19,11 +20,20 @@ from cacheservice.client.loading.decorator import CallKeys
 from cacheservice.client.spelling import MAX_SPELLED_BYTES
 from cacheservice.client.values.keys import checked_key
 
+if TYPE_CHECKING:
+    import uuid
+    from fractions import Fraction
+
 UserId = NewType("UserId", int)
 
 
 class Color(Enum):
     RED = 1
+
+
+class Mixed(Enum):
+    NUMBER = 1
+    TEXT = "1"
 
 
 class Level(IntEnum):
@@ -65,15 +75,114 @@ def test_no_two_of_these_have_the_same_key() -> None:
         assert len({key_of(template, value) for value in DIFFERENT}) == len(DIFFERENT), template
 
 
-def test_nor_where_their_types_are_declared() -> None:
-    def text(a: str) -> None: ...
-    def number(a: int | None) -> None: ...
-    def when(a: date) -> None: ...
-    def point(a: Point) -> None: ...
-    def color(a: Color) -> None: ...
+def declaring(annotation: Any) -> CallKeys:
+    def function(a: Any) -> None: ...
 
-    for function in (text, number, when, point, color):
-        assert len({key_of("{a}", value, function=function) for value in DIFFERENT}) == len(DIFFERENT)
+    function.__annotations__["a"] = annotation
+    return CallKeys(function, "{a}", ["{a}"])
+
+
+@pytest.mark.parametrize(
+    "declared",
+    [
+        str,
+        int | None,
+        bool,
+        float,
+        Decimal,
+        bytes,
+        date,
+        UUID,
+        Point,
+        Color,
+        Access,
+        Mixed,
+        int | str,
+        "Absent",
+    ],
+)
+def test_calls_with_one_key_give_the_function_equal_arguments(declared: Any) -> None:
+    keys = declaring(declared)
+    received: dict[str, Any] = {}
+    for value in [*DIFFERENT, *Mixed]:
+        with suppress(TypeError):
+            call = keys.call((value,), {})
+            [given] = call.arguments
+            first = received.setdefault(call.key, given)
+            assert first == given or repr(first) == repr(given), call.key
+    assert len(received) > 1
+
+
+@pytest.mark.parametrize(
+    ("declared", "given", "expected"),
+    [
+        (int, "42", 42),
+        (UserId, 42.0, 42),
+        (Color, "1", Color.RED),
+        (bool, "False", False),
+        (Literal["1"], 1, "1"),
+    ],
+)
+def test_the_function_gets_the_converted_argument(declared: Any, given: Any, expected: Any) -> None:
+    keys = declaring(declared)
+    call = keys.call((), {"a": given})
+    assert repr(call.arguments) == repr((expected,))
+    assert call.key == keys.key((expected,), {})
+
+
+@pytest.mark.parametrize(
+    ("declared", "given"),
+    [
+        *((int, given) for given in ("007", "x", 1.5, b"1", [1])),
+        *((bool, 2), (str, b"a"), (Color, Level.ONE), (Color, 2), (date, datetime(2026, 1, 1, tzinfo=UTC))),
+    ],
+)
+def test_an_argument_that_would_change_is_refused(declared: Any, given: Any) -> None:
+    with pytest.raises(TypeError, match=r"\{a\} is declared as"):
+        declaring(declared).key((given,), {})
+
+
+def test_a_subclass_with_more_state_is_refused() -> None:
+    class OfTenant(int):
+        def __eq__(self, other: object) -> bool:
+            return self is other
+
+    with pytest.raises(TypeError, match="holds more than"):
+        declaring(int).key((OfTenant(1),), {})
+
+
+def test_types_that_only_type_checkers_import() -> None:
+    def function(a: uuid.UUID, b: Fraction, c: Color) -> None: ...
+
+    assert key_of("{a}:{b}:{c}", UUID(int=1), 2, Color.RED, function=function) == f"{UUID(int=1)}:2:1"
+    with pytest.raises(TypeError, match=r"Fraction of \{b\} is unknown at run time"):
+        key_of("{a}:{b}:{c}", UUID(int=1), "2", Color.RED, function=function)
+
+
+def test_attributes_have_the_types_of_their_classes() -> None:
+    @dataclass
+    class Order:
+        color: Color
+        code: str
+
+    class Model:
+        __mapper__ = None
+        color, code = Color.RED, "42"
+
+    class Plain:
+        color, code = Color.RED, "42"
+
+    template = "{a.color}:{a.code}"
+    assert key_of(template, Order(Color.RED, "42")) == key_of(template, Model()) == "1:42"
+    assert key_of(template, Plain()) == "Color(RED):'42'"
+    wrong: Any = 42
+    with pytest.raises(TypeError, match="declared as str"):
+        key_of(template, Order(Color.RED, wrong))
+
+
+def test_a_tag_is_also_what_an_f_string_gives() -> None:
+    keys = declaring(Color)
+    assert keys.tags(keys.call((Color.RED,), {})) == ("1", f"{Color.RED}")
 
 
 TEXTS = st.text(st.sampled_from("ab1:%-'()\ud800ä"), max_size=4)
@@ -125,7 +234,7 @@ def test_a_function_can_make_the_key() -> None:
     keys = CallKeys(two, lambda a, b=3: f"{a}/{b}", ("t:{a}",))
     assert keys.key(("x",), {}) == "x/None"  # The default of the cached function counts.
     assert keys.key(("x", 3), {}) == "x/3"
-    assert keys.tags(("x",), {"b": 4}) == ("t:x",)
+    assert keys.tags(keys.call(("x",), {"b": 4})) == ("t:x",)
     assert len(keys.key(("x" * 5_000,), {})) == MAX_SPELLED_BYTES
     wrong: Any = 7
     with pytest.raises(TypeError, match="the key function of two must return str, not int"):

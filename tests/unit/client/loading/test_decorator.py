@@ -29,6 +29,8 @@ async def test_a_function_is_cached_by_its_arguments(cache: Client) -> None:
     assert [await user(1), await user(1, 7), await user(org=1, user_id=7)] == [b"1/7"] * 3
     assert await user(1, 8) == b"1/8"
     assert calls == [(1, 7), (1, 8)]
+    assert await user("2") == await user(2) == b"2/7"  # type: ignore[arg-type]
+    assert calls.pop() == (2, 7)
     assert user.key(1) == "user:1:7"
     assert await user.invalidate(1)
     await user(1)

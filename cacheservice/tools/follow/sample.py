@@ -1,0 +1,161 @@
+"""Samples the entries under the mapped prefixes, and finds those that no row could invalidate."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, Literal, NamedTuple
+from urllib.parse import unquote
+
+from cacheservice.client import Client
+from cacheservice.client.spelling import KeyLayout, quote_if_ambiguous, spell, spell_column
+from cacheservice.errors import PermissionDenied, format_key
+from cacheservice.tools.follow.mapping import Table, Template
+from cacheservice.tools.follow.problems import Problem
+
+SAMPLE_ENTRIES: Final = 10_000
+"""For each prefix."""
+_SAMPLE_SECONDS: Final = 15
+"""For each prefix. A scan for a rare one passes all other keys."""
+_EXAMPLES: Final = 5
+
+Kind = Literal["integer", "decimal", "boolean", "uuid", "bytes", "date", "timestamp", "enum", "text"]
+
+_DATE: Final = r"[0-9]{4,}-[0-9]{2}-[0-9]{2}( BC)?|-?infinity"
+_UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_PATTERNS: Final[dict[tuple[Kind, str], str]] = {
+    ("integer", "text"): r"0|-?[1-9][0-9]*",
+    ("decimal", "text"): r"-?(0|[1-9][0-9]*)(\.[0-9]+)?|NaN|-?Infinity",
+    ("uuid", "text"): _UUID,
+    ("uuid", "hex"): r"[0-9a-f]{32}",
+    ("uuid", "uuid"): _UUID,
+    ("bytes", "text"): r"\\x([0-9a-f]{2})*",
+    ("bytes", "hex"): r"([0-9a-f]{2})*|''",
+    ("date", "text"): _DATE,
+    ("date", "date"): _DATE,
+    ("timestamp", "text"): r"[-0-9]{10,} [0-9:]{8}(\.[0-9]+)?(\+00)?( BC)?|-?infinity",
+    ("timestamp", "date"): _DATE,
+    ("text", "lower"): r"[^A-Z]*",
+}
+"""What a column of a kind can put into a placeholder with a format. All others can put anything there."""
+_UNDECLARED: Final = r"'-?[0-9.]+'|[A-Z]\w*\(([A-Z][A-Z0-9_]*|'.*')\)|(UUID|Decimal|date)\([-.0-9a-f]+\)"
+"""How `cached` spells arguments without a declared type. A text column could hold that, but hardly does."""
+_SHORTENED: Final = re.compile(r"#[0-9a-f]{64}\Z")
+
+
+class ColumnKind(NamedTuple):
+    """The values that a column can have. Types of the database that are not listed count as text."""
+
+    kind: Kind
+    is_nullable: bool = False
+    labels: Sequence[str] = ()
+    """Those of an enum."""
+
+
+Kinds = Mapping[Table, Mapping[str, ColumnKind]]
+"""The kinds of each table's mapped columns."""
+
+
+class Reach:
+    """The keys and tags that the rows of the mapped tables can name."""
+
+    def __init__(self, tables: Kinds) -> None:
+        self._patterns: list[tuple[Template, re.Pattern[str]]] = []
+        for table, columns in tables.items():
+            for template in table.templates:
+                for literals in {template.literals, KeyLayout.of(template.literals).literals}:
+                    self._patterns.append((template, _pattern(template, literals, columns, table.null)))
+
+    def includes(self, key: str, tags: Iterable[str]) -> bool:
+        """Whether some row would invalidate the entry."""
+        return self._names(key, is_tag=False) or any(self._names(tag, is_tag=True) for tag in tags)
+
+    def resembles(self, key: str, tags: Iterable[str]) -> bool:
+        """Whether the key or a tag begins like a template, so that the entry was meant to be included."""
+        return any(
+            name.startswith(template.literals[0])
+            for template, _ in self._patterns
+            if template.fields and template.literals[0]
+            for name in (tags if template.is_tag else [key])
+        )
+
+    def _names(self, name: str, *, is_tag: bool) -> bool:
+        if _SHORTENED.search(name):
+            return True
+        texts = {name, name.strip("'") if is_tag else unquote(name)}
+        return any(
+            pattern.fullmatch(text)
+            for template, pattern in self._patterns
+            if template.is_tag == is_tag
+            for text in texts
+        )
+
+
+def _pattern(
+    template: Template, literals: Sequence[str], columns: Mapping[str, ColumnKind], null: str | None
+) -> re.Pattern[str]:
+    pattern = re.escape(literals[0])
+    for field, literal in zip(template.fields, literals[1:], strict=True):
+        column, end = columns.get(field.column, ColumnKind("text", True)), re.escape(literal) or r"\Z"
+        labels = ("t", "f") if column.kind == "boolean" else column.labels
+        texts = {text for label in labels for text in spell_column(label, field.format)}
+        choices = [*map(re.escape, {*texts, *map(quote_if_ambiguous, texts)})] or [
+            _PATTERNS.get((column.kind, field.format or "text"), f"(?!({_UNDECLARED}){end}).*")
+        ]
+        if column.is_nullable:
+            choices += [spell(None)] if null is None else [spell(None), re.escape(null)]
+        pattern += f"({'|'.join(choices)}){re.escape(literal)}"
+    return re.compile(pattern, re.DOTALL)
+
+
+async def sample_entries(cache: Client, tables: Kinds) -> list[Problem]:
+    """Reads keys and tags, but no values."""
+    reach, problems, notes = Reach(tables), list[str](), list[str]()
+    prefixes = {prefix for table in tables for prefix in table.prefixes}
+    for prefix in sorted(prefixes):
+        entries = await _sample(cache, prefix, notes)
+        longer = tuple(other for other in prefixes if other != prefix and other.startswith(prefix))
+        missed = [
+            key for key, tags in entries.items() if not (key.startswith(longer) or reach.includes(key, tags))
+        ]
+        meant = {key for key in missed if reach.resembles(key, entries[key])}
+        heading = f"of {len(entries):,} sampled entries under {prefix!r}"
+        if meant:
+            problems.append(
+                f"no row can invalidate {len(meant):,} {heading}, such as {_shown(meant, entries)}. Give"
+                " `cached` the mapping's template and annotate its parameters, or map these keys too, or move"
+                " them to another prefix. Then delete these entries"
+            )
+        if others := set(missed) - meant:
+            notes.append(
+                f"no row can invalidate {len(others):,} {heading}, which have none of the mapped tags,"
+                f" such as {_shown(others, entries)}"
+            )
+    return [*map(Problem, problems), *(Problem(text, is_note=True) for text in notes)]
+
+
+async def _sample(cache: Client, prefix: str, notes: list[str]) -> dict[str, tuple[str, ...]]:
+    """Returns tags by key."""
+    entries: dict[str, tuple[str, ...]] = {}
+    scan = cache.scan(prefix)
+    try:
+        async with asyncio.timeout(_SAMPLE_SECONDS):
+            async for entry in scan:
+                entries[entry.key] = entry.tags
+                if len(entries) == SAMPLE_ENTRIES:
+                    break
+    except PermissionDenied:
+        notes.append(f"the keys under {prefix!r} were not sampled, which needs the right to read them")
+    except TimeoutError:
+        notes.append(f"only {len(entries):,} keys under {prefix!r} were sampled in {_SAMPLE_SECONDS} seconds")
+    if scan.unreachable:
+        notes.append(f"the keys under {prefix!r} on {', '.join(scan.unreachable)} were not sampled")
+    return entries
+
+
+def _shown(keys: Iterable[str], tags: Mapping[str, Sequence[str]]) -> str:
+    return ", ".join(
+        format_key(key) + (f" (tagged {', '.join(map(format_key, tags[key]))})" if tags[key] else "")
+        for key in sorted(keys)[:_EXAMPLES]
+    )
