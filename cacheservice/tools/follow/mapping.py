@@ -34,7 +34,7 @@ class Field(NamedTuple):
     format: str
 
     def render(self, value: str | None, null: str | None) -> set[str]:
-        """Returns the spellings of a value in PostgreSQL's text form."""
+        """Returns the spellings of a value, which all databases give in PostgreSQL's text form."""
         texts = spell_column(value, self.format)
         return texts | {null} if value is None and null is not None else texts
 

@@ -21,6 +21,20 @@ _SAMPLE_SECONDS: Final = 15
 _EXAMPLES: Final = 5
 
 Kind = Literal["integer", "decimal", "boolean", "uuid", "bytes", "date", "timestamp", "enum", "text"]
+KINDS: Final[dict[str, Kind]] = {
+    "int2": "integer",
+    "int4": "integer",
+    "int8": "integer",
+    "numeric": "decimal",
+    "bool": "boolean",
+    "uuid": "uuid",
+    "bytea": "bytes",
+    "date": "date",
+    "timestamp": "timestamp",
+    "timestamptz": "timestamp",
+    "enum": "enum",
+}
+"""By type, as PostgreSQL names it. All other types count as text."""
 
 _DATE: Final = r"[0-9]{4,}-[0-9]{2}-[0-9]{2}( BC)?|-?infinity"
 _UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
@@ -45,7 +59,7 @@ _SHORTENED: Final = re.compile(r"#[0-9a-f]{64}\Z")
 
 
 class ColumnKind(NamedTuple):
-    """The values that a column can have. Types of the database that are not listed count as text."""
+    """The values that a column can have."""
 
     kind: Kind
     is_nullable: bool = False

@@ -13,7 +13,7 @@ from cacheservice.tools.follow.mapping import Field, Table
 from cacheservice.tools.follow.mysql.database import Database
 from cacheservice.tools.follow.mysql.statements import Name
 from cacheservice.tools.follow.problems import Problem, brace_problems, fields_of, misfit
-from cacheservice.tools.follow.sample import ColumnKind, Kind
+from cacheservice.tools.follow.sample import KINDS, ColumnKind
 from cacheservice.tools.follow.source import CannotFollow
 
 _TYPES: Final = {
@@ -28,17 +28,6 @@ _TYPES: Final = {
     "timestamp": "timestamptz",
 }
 """Their counterparts in PostgreSQL. mysql-replication does not give the others as the server prints them."""
-_KINDS: Final[dict[str, Kind]] = {
-    "int8": "integer",
-    "numeric": "decimal",
-    "bool": "boolean",
-    "uuid": "uuid",
-    "bytea": "bytes",
-    "date": "date",
-    "timestamp": "timestamp",
-    "timestamptz": "timestamp",
-    "enum": "enum",
-}
 _LABEL: Final = re.compile(r"'((?:[^']|'')*)'")
 _ENCODINGS: Final = {
     **dict.fromkeys(["utf8", "utf8mb3", "utf8mb4"], "utf-8"),
@@ -67,7 +56,7 @@ class Column(NamedTuple):
     @property
     def kind(self) -> ColumnKind:
         labels = [label.replace("''", "'").replace("\\\\", "\\") for label in _LABEL.findall(self.declared)]
-        return ColumnKind(_KINDS.get(self.type, "text"), self.is_nullable, labels)
+        return ColumnKind(KINDS.get(self.type, "text"), self.is_nullable, labels)
 
 
 class ForeignKey(NamedTuple):
