@@ -317,6 +317,9 @@ def test_a_view_is_invalidated_more_and_stops_no_table(
     follower = follow(USERS + "tables.v.keys = ['v:{id}']\ntables.absent.keys = ['a:{id}']")
     assert removed(cache, follower, database, "UPDATE users SET n = 1", f"{BOTH} v:1 a:1") == "user:1 v:1"
     assert follower.metric("problems") == 2
+    database.sql("CREATE VIEW absent AS SELECT * FROM users")
+    follower.catch_up()
+    assert removed(cache, follower, database, "UPDATE users SET n = 2", "a:1") == "a:1"
 
 
 @pytest.mark.parametrize("seed", SEEDS)

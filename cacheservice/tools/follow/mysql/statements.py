@@ -16,7 +16,12 @@ _TOKEN: Final = re.compile(
     r"""|(`(?:[^`]|``)*`|"(?:[^"\\]|\\.|"")*"|'(?:[^'\\]|\\.)*'|[\w$\x80-\U0010ffff]+|\S)""",
     re.DOTALL,
 )
+_SPACE: Final = re.compile(r"\s")
 _NAME: Final = r"(\S+(?: \. \S+)?)"
+_CREATES_VIEW: Final = re.compile(
+    r"create (?:or replace )?(?:algorithm = \w+ )?(?:definer = \S+ (?:@ \S+ )?)?(?:sql security \w+ )?"
+    rf"view {_NAME}"
+)
 _NOT_TABLES: Final = re.compile(
     r"(analyze|optimize|flush|savepoint|release|rollback (work )?to|xa end|set (password|default role))\b"
     r"|(create|alter|drop|rename) (or replace )?(temporary|definer|algorithm|sql security|view|trigger|event"
@@ -50,7 +55,7 @@ UNKNOWN: Final = Effect(CHANGES_ROWS, (("", ""),))
 
 def words_of(statement: str) -> str:
     """Returns the tokens in lower case, between single spaces, and without comments."""
-    return " ".join(token.replace(" ", "\0") for token in _TOKEN.findall(statement.lower()) if token)
+    return " ".join(_SPACE.sub("\0", token) for token in _TOKEN.findall(statement.lower()) if token)
 
 
 def effect_of(words: str, default_schema: str) -> Effect:
@@ -61,6 +66,8 @@ def effect_of(words: str, default_schema: str) -> Effect:
 
     words = re.sub(r"^set statement .*? for ", "", words)
     words = re.sub(r" if (not )?exists\b", "", words) + " "
+    if match := _CREATES_VIEW.match(words):  # It may take the name of a mapped table.
+        return Effect(KEEPS_ROWS, names([match[1]]))
     if _NOT_TABLES.match(words):
         return Effect(KEEPS_ROWS)
     if words.startswith(("grant ", "revoke ")):

@@ -16,6 +16,7 @@ from cacheservice.tools.follow.mysql import statements as s
         ("ALTER TABLE other RENAME TO t", s.CHANGES_ROWS),
         ("ALTER TABLE other EXCHANGE PARTITION p WITH TABLE shop.t", s.CHANGES_ROWS),
         ("ALTER TABLE t ADD INDEX (a, b), MODIFY a int", s.CHANGES_ROWS),
+        ("ALTER TABLE t COMMENT 'two\nlines', MODIFY a int", s.CHANGES_ROWS),
         ("ALTER IGNORE TABLE t ADD UNIQUE (a)", s.CHANGES_ROWS),
         ("/*!50100 ALTER TABLE t DROP PARTITION p */", s.CHANGES_ROWS),
         ("SET STATEMENT max_statement_time=60 FOR CREATE OR REPLACE TABLE t (a int)", s.CHANGES_ROWS),
