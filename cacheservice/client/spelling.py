@@ -61,6 +61,7 @@ _BASE_VALUES: Final[dict[type, Callable[[Any], object]]] = {
     memoryview: bytes,
 }
 """Copies an instance of a subclass, which may print differently, to the base class."""
+_UUID_DIGITS: Final = re.compile(r"[0-9a-f]{32}")
 _PADDED_FRACTION: Final = re.compile(r"[-0-9: ]+\.[0-9]*0")
 _MAX_EXPONENT: Final = 1_000
 """Larger numbers keep their exponent, so that a short argument cannot make a huge key."""
@@ -90,13 +91,17 @@ def spell(value: Any, form: str = "") -> str:
 def spell_column(text: str | None, form: str) -> set[str]:
     """Returns the spellings of a column's value, given as PostgreSQL prints it.
 
-    An application may hold a CHAR with or without its padding, and 1.5 for 1.50.
+    An application may hold a CHAR with or without its padding, 1.5 for 1.50, and a UUID for the 32
+    digits that Django and SQLAlchemy store in MySQL.
     """
     if text is None:
         return {spell(None)}
     if "/" in form:
         return {spell(text == "t", form)}
-    return {spell(text, form), spell(_unpadded(text), form)}
+    texts = {text, _unpadded(text)}
+    if form != "uuid" and _UUID_DIGITS.fullmatch(text):
+        texts.add(FORMATS["uuid"](text))
+    return {spell(each, form) for each in texts}
 
 
 def spell_tag(template: str, values: Mapping[str, Any]) -> list[str]:

@@ -53,6 +53,8 @@ AFTER_MIDNIGHT = datetime(2026, 1, 3, 0, 30, 0, 500_000, timezone(timedelta(hour
         (str, "None", "", "text", "None"),
         (str, "Ann@X", ":lower", "text", "ANN@x"),
         (UUID, DriverUuid(ID), "", "uuid", ID),
+        (UUID, ID, "", "text", UUID(ID).hex),
+        (str, UUID(ID).hex, "", "text", UUID(ID).hex),
         (UUID, ID.upper(), ":hex", "uuid", ID),
         (bool, 0, ":yes/no", "boolean", "f"),
         (bool, True, ":text", "boolean", "t"),
