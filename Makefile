@@ -32,8 +32,8 @@ help:
 	@echo "CONTRIBUTING.md describes the other targets."
 run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_PORT=8700 for other ports)
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
-demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for their status page
-	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT)
+demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for their status page (FORGET=1 for stale entries)
+	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT) $(if $(FORGET),--forget)
 demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)

@@ -55,3 +55,5 @@ MAX_TRACES: Final = 16
 """Maximum number of traced calls in one batch for which a node records spans."""
 SLOW_SECONDS = 0.05
 """Time after which a batch in flight no longer delays the next one: its node probably awaits a peer."""
+TTL_FACTOR: Final = 10
+"""Multiple of the time to live for which nodes count the misses that it would avoid."""

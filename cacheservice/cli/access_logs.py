@@ -45,11 +45,14 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
+from cacheservice.cli.simulation import Simulation
 from cacheservice.cli.tables import print_table
 from cacheservice.client import Client, Codec, JsonCodec, MsgspecCodec, PickleCodec, Warmed
-from cacheservice.errors import CacheServiceError, EntryTooLarge, LoadFailed, Overloaded
+from cacheservice.errors import CacheServiceError, LoadFailed
+from cacheservice.explain.advice import advise
+from cacheservice.explain.namespaces import merge_namespaces
 from cacheservice.node.shard.stats.space_saving import SpaceSaving
-from cacheservice.store import POLICIES, Entry, Store, cost_of_one, pack
+from cacheservice.store import POLICIES, Store, cost_of_one
 from cacheservice.tools.traces.formats import FORMATS, read_trace
 from cacheservice.tools.traces.keys import MAX_SIZE
 from cacheservice.tools.traces.request import Request
@@ -60,12 +63,13 @@ TraceOption = Annotated[
 ]
 Limit = Annotated[int | None, typer.Option("--limit", min=1, help="Stop after this many requests.")]
 
-MS_PER_REQUEST = 1
-MAINTENANCE_MS = 1_000
+_CURVE_RATE = 1 / 8
+"""Far more keys than a node samples, so that small caches get advice on memory too."""
 _MIN_MEMORY_BYTES = 1_024
 
 _SCHEME = "sqlite:"
 _SHOWN_ERRORS = 5
+_SHOWN_NAMESPACES = 10
 
 TABLE = "cacheservice_replay"
 DEFAULT_VALUE_BYTES = 100
@@ -100,16 +104,6 @@ FormatOption = Annotated[
 ]
 
 
-@dataclass(slots=True)
-class HitCount:
-    requests: int = 0
-    hits: int = 0
-
-    @property
-    def miss_ratio(self) -> float:
-        return 1 - self.hits / self.requests if self.requests else 0.0
-
-
 def simulate(
     trace: TraceOption,
     policy: Annotated[str, typer.Option("--policy", help=f"One of {', '.join(POLICIES)}.")] = "lru",
@@ -129,7 +123,7 @@ def simulate(
     limit: Limit = None,
     json: Json = False,
 ) -> None:
-    """Replay an access log against the store, to choose an eviction policy and a size.
+    """Replay an access log against the store, to choose an eviction policy, a size and times to live.
 
     Entries expire by the times in the log. If it has none, each request takes 1 ms.
     """
@@ -138,16 +132,20 @@ def simulate(
     if (max_entries is None) == (max_memory is None):
         raise typer.BadParameter("give either --max-entries or --max-memory")
     if max_entries is None:
-        store = Store(_parse_memory(max_memory or ""), policy)
+        store = Store(_parse_memory(max_memory or ""), policy, curve_rate=_CURVE_RATE)
     else:
-        store = Store(max_entries, policy, cost=cost_of_one)
+        store = Store(max_entries, policy, cost=cost_of_one, curve_rate=_CURVE_RATE)
     ignored: Counter[str] = Counter()
+    outcome = Simulation(store, value_size)
     try:
-        outcome = run_trace(store, read_trace(trace, limit, trace_format, ignored), value_size)
+        outcome.run(read_trace(trace, limit, trace_format, ignored))
     except ValueError as error:
         fail(str(error))
     if not outcome.requests:
         fail(f"{trace} holds no requests to count")
+    stats = outcome.stats()
+    namespaces = [each for each in merge_namespaces(stats.namespaces) if each.misses]
+    advice = [each.text for each in advise([stats], knows_values=False)]
     if json:
         print_json(
             {
@@ -157,6 +155,8 @@ def simulate(
                 "miss_ratio": outcome.miss_ratio,
                 "evictions": store.stats.evictions,
                 "expirations": store.stats.expirations,
+                "miss_causes": {each.name: dict(each.causes.most_common()) for each in namespaces},
+                "advice": advice,
                 "ignored": dict(ignored.most_common()),
             }
         )
@@ -165,53 +165,11 @@ def simulate(
         print(
             f"{policy}: {pluralize(outcome.requests, 'request')}, {pluralize(outcome.hits, 'hit')}, {ratio}"
         )
-
-
-def run_trace(store: Store, requests: Iterable[Request], value_size: int = 0) -> HitCount:
-    """Replays the requests. A get that misses stores the entry. Only gets count in the result.
-
-    Values of unknown size have `value_size` bytes.
-    """
-    outcome = HitCount()
-    now = 0
-    started_at: float | None = None
-    maintenance_at = MAINTENANCE_MS
-    version = 0
-    for key, size, ttl, op, timestamp in requests:
-        if timestamp is None:
-            now += MS_PER_REQUEST
-        else:
-            started_at = timestamp if started_at is None else started_at
-            now = max(now, MS_PER_REQUEST + round((timestamp - started_at) * 1_000))
-        version += 1
-        if now >= maintenance_at:
-            maintenance_at = now + MAINTENANCE_MS
-            while store.maintain(now):
-                pass
-        if op == "delete":
-            store.delete(key)
-            continue
-        if op == "get":
-            outcome.requests += 1
-            if store.get(key, now) is not None:
-                outcome.hits += 1
-                continue
-        expires = now + round(ttl * 1_000) if ttl else 0
-        _store_entry(
-            store, key, pack(Entry(bytes(value_size if size is None else size), version, now, expires)), now
-        )
-    return outcome
-
-
-def _store_entry(store: Store, key: str, packed: bytes, now: int) -> None:
-    try:
-        store.set(key, packed)
-    except EntryTooLarge:
-        store.delete(key)
-    except Overloaded:
-        while store.maintain(now):
-            pass
-        store.set(key, packed)
+        for each in namespaces[:_SHOWN_NAMESPACES]:
+            whose = f" of {printable(each.name)}" if each.name else ""
+            print(f"{pluralize(each.misses, 'miss', 'misses')}{whose}: {each.describe_misses()}")
+        for text in advice:
+            print(text)
 
 
 def _parse_memory(text: str) -> int:

@@ -28,6 +28,7 @@ HOST = "127.0.0.1"
 
 _COLOCATED_DATABASE = 15
 """The last one, because caches tend to use the first ones, and should be spread over the nodes."""
+_NAMESPACES = {f"@db{_COLOCATED_DATABASE}": {"colocate": True}, "demo": {"verify": 0.01}}
 _HTTP_PORT_OFFSET = 10
 _SLOW_SECONDS = 30.0
 _READY_SECONDS = 600.0
@@ -134,7 +135,7 @@ async def _run(nodes: list[ChildNode], max_memory: str) -> bool:
 
 async def _spawn(node: ChildNode, seeds: str, max_memory: str, log: BinaryIO) -> asyncio.subprocess.Process:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
-    environment[f"{ENV_PREFIX}NAMESPACES"] = json.dumps({f"@db{_COLOCATED_DATABASE}": {"colocate": True}})
+    environment[f"{ENV_PREFIX}NAMESPACES"] = json.dumps(_NAMESPACES)
     return await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "cacheservice", "serve"),
         *("--node-id", node.node_id, "--listen", node.address, "--seeds", seeds),

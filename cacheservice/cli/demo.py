@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Annotated
 
 import typer
@@ -19,6 +20,12 @@ _ROW = "{:>7}  {:>7}  {:>16}  {:>12}  {:>14}"
 def demo(
     target: Target = DEFAULT_TARGET,
     seconds: Annotated[int, typer.Option("--seconds", min=1, max=86_400, help="How long to run.")] = 600,
+    forget: Annotated[
+        bool,
+        typer.Option(
+            "--forget", help="Forget to invalidate the rows that change, so that entries get stale."
+        ),
+    ] = False,
 ) -> None:
     """Simulate a service with a slow database, to see what the cache saves.
 
@@ -33,18 +40,22 @@ def demo(
         rate=200,
         keys=1_000,
         alpha=1.1,
-        sizes=(200, 2_000),
+        sizes=(1_000, 1_000),
         ttl=120,
-        prefix="demo:",
+        prefix=f"demo:{secrets.token_hex(2)}:",  # Each run has a database of its own.
         fill=False,
         get_or_load=True,
         load_seconds=0.1,
+        updates=0.005,
+        invalidates=not forget,
         timeout=5,
     )
     run(fetch_topology(target))
     print(
         f"Reading {plan.rate:g} values a second. A miss queries a simulated database, "
         f"which takes {plan.load_seconds * 1_000:g} ms.\n"
+        f"About one row changes each second. Its key, such as {plan.prefix}1, is "
+        f"{'not ' if forget else ''}invalidated.\n"
         "Watch the status page. Ctrl-C stops the demo.\n"
     )
     print(_ROW.format("second", "reads", "database queries", "failed reads", "median latency"), flush=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -23,6 +24,7 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
+from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.tools.follow.follower import Config, Follower
 from cacheservice.tools.follow.invalidator import Invalidator
 from cacheservice.tools.follow.mapping import Table, parse_mapping
@@ -86,6 +88,7 @@ def follow(
 
     After a time in which no follower was running, all mapped entries are invalidated. Run two to avoid that.
     """
+    os.environ["OTEL_SERVICE_NAME"] = FOLLOWER_NAMESPACE  # By this name, nodes know its invalidations.
     source, status = _source(url, max_lag, publication, max_wal), Status()
     config = Config(_read_mapping(mapping, source.default_schema), max_lag)
     with closing(Invalidator(open_client(split_targets(target)), status)) as cache:

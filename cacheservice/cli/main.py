@@ -25,6 +25,7 @@ _SECTIONS = {
     "Read and write": {
         "get": ("entries.get", "Print a value, hash, list, set or sorted set."),
         "inspect": ("entries.inspect", "Show an entry's type, size, time to live and tags."),
+        "why": ("why.why", "Show why a key misses, or where its entry is and which rules apply."),
         "set": ("entries.set_", "Write a value."),
         "delete": ("entries.delete", "Delete an entry."),
         "touch": ("entries.touch", "Change an entry's time to live."),

@@ -47,6 +47,8 @@ from cacheservice.cli.status import print_problems, status_of_targets
 from cacheservice.cli.tables import FoldedTable, build_table, console_for_tables, print_table
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import CacheServiceError
+from cacheservice.explain.advice import advise
+from cacheservice.explain.namespaces import merge_namespaces
 from cacheservice.ring import colocated_in
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.status import ClusterStatus
@@ -149,6 +151,7 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
             {
                 "nodes": nodes,
                 "hit_ratio": hit_ratio,
+                "advice": [each.text for each in advise(found)],
                 "big_keys": big_keys,
                 **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
                 "silent": failures,
@@ -167,6 +170,7 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
     if any(response.namespaces for response in found):
         print()
         print_table(_NAMESPACE_COLUMNS, _namespace_rows(found))
+    _print_explanations(found)
     if any(usage.caller for response in found for usage in response.callers):
         print()
         print_table(_CALLER_COLUMNS, _caller_rows(found))
@@ -222,6 +226,18 @@ def colocated_usage(topology: Topology, found: Sequence[StatsResponse]) -> list[
     return colocated
 
 
+def _print_explanations(found: Sequence[StatsResponse]) -> None:
+    namespaces = merge_namespaces(usage for response in found for usage in response.namespaces)
+    causes = [(each.name or "(none)", each.describe_misses()) for each in namespaces if each.misses]
+    verified = [(each.name or "(none)", each.describe_staleness()) for each in namespaces if each.verified]
+    for title, rows in (("misses by cause", causes[:_NAMESPACES_SHOWN]), ("staleness", verified)):
+        if rows:
+            print()
+            print_table(("namespace", title), rows)
+    if advice := advise(found):
+        print("", *(each.text for each in advice), sep="\n")
+
+
 def _print_regions(found: Sequence[StatsResponse]) -> None:
     rows: list[tuple[str, ...]] = []
     errors: dict[str, str] = {}
@@ -269,12 +285,16 @@ async def _stats_and_big_keys(
 def _as_dict(message: Message) -> dict[str, Any]:
     """Converts a message to JSON values, without ring_epoch and what a plain Stats leaves empty."""
     return {
-        field.name: [_as_dict(each) for each in getattr(message, field.name)]
-        if field.message_type
-        else getattr(message, field.name)
+        field.name: _as_json(getattr(message, field.name), is_message=field.message_type is not None)
         for field in message.DESCRIPTOR.fields
         if field.name not in ("ring_epoch", "databases")
     }
+
+
+def _as_json(value: Any, *, is_message: bool) -> Any:
+    if not is_message:
+        return value
+    return _as_dict(value) if isinstance(value, Message) else list(map(_as_dict, value))
 
 
 def _namespace_rows(found: Sequence[admin_pb2.StatsResponse]) -> list[tuple[str, ...]]:

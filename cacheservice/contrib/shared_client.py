@@ -209,5 +209,12 @@ async def set_or_delete(cache: Commands[bytes], values: Mapping[str, bytes], ttl
 
 
 def claimed_load(plan: LoadPlan) -> Load | None:
-    """Returns the load that the caller of a single-key read has to run, if there is one."""
-    return next(iter((*plan.due, *plan.refreshes)), None)
+    """Returns the load that the caller of a single-key read has to run, if there is one.
+
+    Adapters verify no hits: what they store has times in it, or is not meant to equal a new result.
+    """
+    load = next(iter((*plan.due, *plan.refreshes)), None)
+    if load is not None and load.verify:
+        load.abandon()
+        return None
+    return load

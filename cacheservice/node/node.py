@@ -24,6 +24,7 @@ from cacheservice.node.export.listing import Listing
 from cacheservice.node.forwarder import Forwarder
 from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.invalidation.sender import RangeTombstoneSender
+from cacheservice.node.misses.causes import MissCauses
 from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.operations import Change
 from cacheservice.node.primary import Primary
@@ -42,6 +43,7 @@ from cacheservice.node.shard.events import Events
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.tasks import resolve
+from cacheservice.node.verification.verifier import Verifier
 from cacheservice.ring import Ring
 
 CATCH_UP_PAUSE_MS = 250
@@ -90,6 +92,10 @@ class Node:
         self.transport = transport
         self.peers = Peers(config.node_id, view, on_peer_failed, self._suspect)
         shard.load_limits.ring_changed(view.ring, config.node_id)
+        self.misses = MissCauses(shard.store, clock, shard.namespaces.by_name)
+        shard.observe(self.misses)
+        self.verifier = shard.verifier = Verifier(shard)
+        self.verifier.ring_changed(view.ring)
         self.config = config
         self.on_view: Callable[[ClusterView], None] | None = None
         """Called with each new view."""
@@ -276,6 +282,7 @@ class Node:
     def set_view(self, view: ClusterView) -> None:
         """Passes a change of the gossip membership on to routing, load limits and the agreement."""
         self.shard.load_limits.ring_changed(view.ring, self.node_id)
+        self.verifier.ring_changed(view.ring)
         if not self.ownership.term:
             self.shard.colocation.adopt({}, view.ring.colocated)
         self.peers.view = view
@@ -350,6 +357,7 @@ class Node:
             lambda key: (is_unbroken and ownership.is_holder(key)) or ownership.has_missed_no_write(key),
         )
         self.exporter.term_began()
+        self.misses.gaps.term_began(before, ownership.configuration, len(self.shard.store) > 0, self.now_ms())
         if self.node_id in before.members and not is_unbroken:
             self.events.missed_writes()
         self.hinted_handoff.term_began()

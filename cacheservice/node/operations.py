@@ -32,6 +32,8 @@ class Lease:
     lease_ms: int
     recently_changed: bool = False
     """Whether the key is in a settle window; see shard/settling.py."""
+    verify: bool = False
+    """Whether the loaded value is to be compared with the stored one, and not to replace it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,8 @@ TO_COPY: Final = 2
 """Lease kind: the caller will copy the value from another cache, so load limits do not apply."""
 SHORT_FIRST: Final = 4
 """Flag for either kind: the caller renews, so the lease may be short until then."""
+VERIFIES: Final = 8
+"""Flag for TO_LOAD: the caller accepts a lease with `verify` on a hit."""
 
 
 class Get(Record):
@@ -99,7 +103,7 @@ class Get(Record):
         self.nearest = nearest
         """Whether a nearby replica may serve the read, although it may lack the latest write."""
         self.lease = lease
-        """Whether the caller wants the lease if the value is missing: a lease kind with its flag, or 0."""
+        """Whether the caller wants the lease if the value is missing: a lease kind with its flags, or 0."""
 
 
 class Write(Record):
@@ -203,12 +207,24 @@ class RateLimit(Write):
 
 
 @dataclass(frozen=True, slots=True)
+class Verification:
+    """The comparison of a stored value with a loaded one."""
+
+    differs: bool
+    digest: int = 0
+    """A hash of the loaded value, if they differ."""
+
+
+@dataclass(frozen=True, slots=True)
 class Release:
     """Gives up the right to load a key's value, so that another caller can load it."""
 
     key: str
     lease_token: bytes
     error: str = ""
+    verification: Verification | None = None
+    too_large: bool = False
+    """Whether the value was refused for its size. The token may be empty then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -434,6 +450,9 @@ class ReleaseResult:
     released: bool
     fallback: GetResult | None = None
     """A stored entry that the caller can serve instead of the value it did not load, if any."""
+    stale_version: int = 0
+    """The version of the entry, if a verification has shown that it is stale."""
+    stale_age_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

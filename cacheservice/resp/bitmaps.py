@@ -239,7 +239,7 @@ def _write_fields(db: Database, name: bytes, fields: list[_Field]) -> list[Reply
     """Applies the fields, and returns their replies. Even a write that overflows lengthens the value."""
     before = db.get(name) or b""
     size = _size_for(max([field.offset + field.width for field in fields if field.action != b"get"]))
-    db.keyspace.check_value_size(size)
+    db.keyspace.check_value_size(db.key(name), size)
     value = bytearray(before.ljust(size, b"\0"))
     has_changed = size > len(before)
     replies: list[Reply] = []

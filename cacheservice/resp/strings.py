@@ -237,7 +237,7 @@ def setrange(db: Database, args: list[bytes]) -> Reply:
         raise Error("ERR offset is out of range")
     value = db.get(args[1]) or b""
     if part:
-        db.keyspace.check_value_size(offset + len(part))
+        db.keyspace.check_value_size(db.key(args[1]), offset + len(part))
         value = value[:offset].ljust(offset, b"\0") + part + value[offset + len(part) :]
         db.update(args[1], value)
     return len(value)

@@ -39,6 +39,7 @@ from cacheservice.server.control.admin import AdminServicer, Drained
 from cacheservice.server.control.cluster import ClusterServicer
 from cacheservice.server.control.peer import PeerServicer
 from cacheservice.server.control.region import RegionServicer
+from cacheservice.server.explain import Explainer
 from cacheservice.server.export import ClusterExport
 from cacheservice.server.founding import missing_seeds, reason_to_wait
 from cacheservice.server.from_settings import (
@@ -229,6 +230,9 @@ class NodeServer:
         )
         self._status = NodeStatus(settings, self._node, self._gossip, clock, self._starting)
         self._databases = DatabaseSizes(self._node, self._gossip, self._channels)
+        self._explainer = Explainer(self._node, self._gossip, self._channels, settings)
+        self._bounds.on_too_large = self._explainer.too_large
+        self._node.misses.is_follower = self._access.is_follower
         self._server.hold(START_SECONDS)
         await self._server.start(self._methods())
         await self._health_server.start(
@@ -245,6 +249,7 @@ class NodeServer:
             self._pubsub.topics,
             self._links,
             self._status,
+            self._explainer,
         )
         await self._http_server.start()
         self._redis.serve(self._gateway, self._databases)
@@ -437,7 +442,15 @@ class NodeServer:
         self._pubsub = PubSub(node, self._transport.topics, clock, settings, admission)
         timeout_ms = round(settings.default_timeout_seconds * 1_000)
         gateway = self._gateway = Gateway(
-            node, self._access, admission, cluster_scan, exports, self._watches, self._pubsub, timeout_ms
+            node,
+            self._access,
+            admission,
+            cluster_scan,
+            exports,
+            self._watches,
+            self._pubsub,
+            self._explainer,
+            timeout_ms,
         )
         exchange = Exchange(gateway, self._bounds, self._telemetry.timed, slow_calls.of_client)
         self._cluster = ClusterServicer(node, self._gossip, settings, admission)

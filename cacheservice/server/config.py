@@ -165,6 +165,15 @@ class InheritedSettings(BaseModel):
     settle_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 0
     """The longest lag of the database replicas that values are loaded from. A value that is loaded within
     this time after a deletion or invalidation is cached only until this time ends; 0 disables this."""
+    verify: Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)] = 0
+    """Share of the hits for which get_or_load and cached also run the loader, to find stale entries and
+    delete them. 0.001 suits most services; 0 disables this."""
+    verify_grace_seconds: Annotated[float, Field(ge=0.1, le=3600, allow_inf_nan=False)] = 5
+    """The longest time from a change in the database to its invalidation. A difference counts as stale only
+    if it outlasts this time, and settle_seconds."""
+    verify_loads_per_second: Annotated[float, Field(gt=0, le=1_000_000, allow_inf_nan=False)] = 20
+    """Maximum number of loads for verification per second, in the whole cluster. Half are kept for the second
+    load that confirms a difference. Namespaces count as for max_loads_per_second."""
 
     @model_validator(mode="before")
     @classmethod

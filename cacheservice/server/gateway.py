@@ -49,11 +49,14 @@ from cacheservice.server.auth.access import MAX_CACHED, Access, Caller
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import export as export_codec
 from cacheservice.server.codecs import topics as topic_codec
+from cacheservice.server.explain import Explainer
 from cacheservice.server.export import ClusterExport
 from cacheservice.server.pubsub import PubSub, TopicListener
 from cacheservice.server.scan import ClusterScan
 from cacheservice.server.watch import Watches
 from cacheservice.v1.cache_pb2 import (
+    ExplainRequest,
+    ExplainResponse,
     ExportRequest,
     ScanRequest,
     ScanResponse,
@@ -122,6 +125,7 @@ class Gateway:
         exports: ClusterExport,
         watches: Watches,
         pubsub: PubSub,
+        explainer: Explainer,
         default_timeout_ms: int,
     ) -> None:
         self._node = node
@@ -135,6 +139,7 @@ class Gateway:
         self._exports = exports
         self._watches = watches
         self._pubsub = pubsub
+        self._explainer = explainer
         self.default_timeout_ms = default_timeout_ms
         self.max_message_bytes: int = node.shard.max_response_bytes
         self.any_load_wait: bool = node.shard.namespaces.any_load_wait
@@ -346,6 +351,15 @@ class Gateway:
         reading = self._exports.page(request, timeout, self._access.rate_of(caller))
         page: MaybeDeferred[export_codec.Page] = self._in_flight(caller, self._coordinator.spawn(reading))
         return then(page, partial(self._finish_export, caller))
+
+    def explain(
+        self, caller: Caller, request: ExplainRequest, timeout_ms: int | None
+    ) -> MaybeDeferred[ExplainResponse]:
+        """Describes a key's entry, or why it has none. Raises PermissionDenied."""
+        key, timeout = decode.key_(request.key), self._admit(caller, timeout_ms)
+        self._access.require(caller, "read", key)
+        asking = self._explainer.explain(key, timeout, this_node_only=request.this_node_only)
+        return self._in_flight(caller, self._coordinator.spawn(asking))
 
     def check_invalidation(self, caller: Caller, patterns: list[str]) -> None:
         """Raises PermissionDenied if `invalidate` would."""

@@ -20,6 +20,7 @@ from cacheservice.store.entry import (
     cost_of_one,
     created_at,
     dead_before,
+    expires_at,
     freshness,
     is_absent,
     is_collection,
@@ -47,6 +48,7 @@ from cacheservice.store.entry import (
     versions_of,
 )
 from cacheservice.store.large_entry import LargeEntry
+from cacheservice.store.observer import StoreObserver
 from cacheservice.store.partitioned import PartitionedStore
 from cacheservice.store.segment import HASH_BITS
 from cacheservice.store.stats import StoreStats, Usage
@@ -68,6 +70,7 @@ __all__ = [
     "PartitionedStore",
     "Samples",
     "Store",
+    "StoreObserver",
     "StoreStats",
     "Usage",
     "bytes_saved",
@@ -75,6 +78,7 @@ __all__ = [
     "cost_of_one",
     "created_at",
     "dead_before",
+    "expires_at",
     "freshness",
     "is_absent",
     "is_collection",

@@ -93,18 +93,18 @@ class HitRatioCurve:
         max_bytes: int,
         cost: Callable[[str, bytes], int],
         reads: Callable[[], int],
+        rate: float = FIRST_RATE,
     ) -> None:
+        """`rate` is the share of the keys that are sampled at first, at most a half."""
         self._cost = cost
         self._reads = reads
         self._reads_seen = 0
         self._expected = 0.0
         """Expected number of sampled reads in the period that the hit counters cover."""
-        self._rate = FIRST_RATE
-        self.below = _LOWEST_HASH + int(_HASHES * FIRST_RATE)
+        self._rate = rate
+        self.below = _LOWEST_HASH + int(_HASHES * rate)
         """Upper bound of the sample: a key is sampled if its hash is less than this."""
-        self._miniatures = {
-            factor: _Miniature(make_policy, max_bytes * factor * FIRST_RATE) for factor in FACTORS
-        }
+        self._miniatures = {factor: _Miniature(make_policy, max_bytes * factor * rate) for factor in FACTORS}
 
     def get(self, key: str, packed: bytes | None, dead: bytes) -> None:
         """Records a read of a sampled key, for which the store returned `packed`.
@@ -158,6 +158,11 @@ class HitRatioCurve:
             return hit_ratio
         gained = (self._miniatures[factor].hits - self._miniatures[1.0].hits) / self._expected
         return min(1.0, max(0.0, hit_ratio + gained))
+
+    @property
+    def sampled_keys(self) -> int:
+        """Number of keys in the full-size miniature."""
+        return self._miniatures[1.0].entries.count
 
     def _expected_reads(self) -> float:
         """Returns the expected number of sampled reads, including the store's reads since the last call."""

@@ -341,6 +341,13 @@ def ttl_of(packed: bytes, now: int) -> int:
     return dies - now if dies > now else 0
 
 
+def expires_at(packed: bytes) -> int:
+    """Returns `Entry.expires`."""
+    if _never_dies(packed):
+        return 0
+    return dead_at(packed) - (_kept_ms(packed) if packed[FLAGS] & _HAS_OPTIONS else 0)
+
+
 def load_ms_of(packed: bytes) -> int:
     """How long the writer took to load the value, in ms; 0 if unknown."""
     return _uint64_at(packed, _LOAD_MS_START) if packed[FLAGS] & _HAS_OPTIONS else 0

@@ -91,14 +91,12 @@ class Segment:
         self.policy.remove(slot)
         return self._release(slot, key)
 
-    def evict(self, on_evict: Callable[[str], None] | None = None) -> int:
-        """Removes the least valuable entry, and returns its cost. There must be one."""
+    def evict(self) -> tuple[str, int]:
+        """Removes the least valuable entry, and returns its key and cost. There must be one."""
         slot = self.policy.victim()
         key = self.table.key(slot)
         self.policy.evict(slot, hash(key))
-        if on_evict is not None:
-            on_evict(key)
-        return self._release(slot, key)
+        return key, self._release(slot, key)
 
     def slots_with(self, prefix: str) -> list[int]:
         """Returns the slots of the keys that begin with `prefix`."""

@@ -28,9 +28,10 @@ from cacheservice.store.bounds import (
     SPARE_SHIFT,
     TAG_LOOKUPS_PER_STEP,
 )
-from cacheservice.store.curve import HitRatioCurve
+from cacheservice.store.curve import FIRST_RATE, HitRatioCurve
 from cacheservice.store.entry import contents_bytes, cost_in_bytes, dead_before, source_version_of, version_of
 from cacheservice.store.lfu import LFU
+from cacheservice.store.observer import StoreObserver
 from cacheservice.store.policy import FIFO, LRU, EvictionPolicy
 from cacheservice.store.s3fifo import S3FIFO, Adaptive
 from cacheservice.store.segment import HASH_BITS, MAX_ENTRIES, Segment
@@ -70,6 +71,7 @@ class Store:
         policy: str = "lru",
         *,
         cost: Callable[[str, bytes], int] | None = None,
+        curve_rate: float = FIRST_RATE,
     ) -> None:
         self.max_bytes = max_bytes
         self.limit = max_bytes
@@ -79,6 +81,7 @@ class Store:
         """Whether entries are evicted to make room. If not, writes beyond the limit raise NamespaceFull."""
         self.on_evict: Callable[[str], None] | None = None
         """Called with the key of each evicted entry. It must not use the store."""
+        self.observer = StoreObserver()
         self.credit = 0
         """Bytes that a store without eviction may use beyond its limit, borrowed from other partitions."""
         self.stats = StoreStats()
@@ -87,7 +90,9 @@ class Store:
         self.bytes = 0
         self._count = 0
         self._cost = cost or cost_in_bytes(policy)
-        self.curve = HitRatioCurve(POLICIES[policy], max_bytes, self._cost, lambda: self.stats.reads)
+        self.curve = HitRatioCurve(
+            POLICIES[policy], max_bytes, self._cost, lambda: self.stats.reads, curve_rate
+        )
         self._batches = 0
         self._segments = [Segment(POLICIES[policy](), self._cost)]
         self._shift = HASH_BITS
@@ -109,8 +114,7 @@ class Store:
         segment = self._segments[position >> self._native_shift]
         packed = segment.get(key, position)
         if packed is not None and packed < (self._dead if now == self._now else self._dead_by(now)):
-            self._remove(key)
-            self.stats.expired_on_access += 1
+            self._expire_on_access(key, packed)
             packed = None
         if position < self.curve.below:
             self.curve.get(key, packed, self._dead_by(now))
@@ -156,11 +160,15 @@ class Store:
         """Removes expired entries, from `found` too; returns the number of keys without an entry."""
         missing = [index for index, packed in enumerate(found) if packed is None or packed < dead]
         for index in missing:
-            if found[index] is not None:
+            if (packed := found[index]) is not None:
                 found[index] = None
-                if self._remove(keys[index]):
-                    self.stats.expired_on_access += 1
+                self._expire_on_access(keys[index], packed)
         return len(missing)
+
+    def _expire_on_access(self, key: str, packed: bytes) -> None:
+        if self._remove(key):
+            self.stats.expired_on_access += 1
+            self.observer.expired(key, packed)
 
     def recount_as_miss(self, key: str) -> None:  # noqa: ARG002
         """Turns the last `get` of the key from a hit into a miss, because the reader cannot use the entry."""
@@ -309,6 +317,10 @@ class Store:
     def evict(self, key: str) -> None:
         """Like `drop`, but counted as an eviction. Calls `on_evict` even if there is no entry."""
         self.stats.evictions += self.drop(key)
+        self._report_eviction(key)
+
+    def _report_eviction(self, key: str) -> None:
+        self.observer.evicted(key)
         if self.on_evict is not None:
             self.on_evict(key)
 
@@ -360,9 +372,10 @@ class Store:
         while self._expiry_cursor < len(self._segments):
             segment = self._segments[self._expiry_cursor]
             if segment.expiry.has_due(now):
-                due = segment.keys(segment.expiry.due(now, EXPIRATIONS_PER_STEP))
-                for key in due:
+                due = segment.items(segment.expiry.due(now, EXPIRATIONS_PER_STEP))
+                for key, packed in due:
                     self.drop(key)
+                    self.observer.expired(key, packed)
                 self.stats.expired_unseen += len(due)
                 sort_freed_memory()
                 return True
@@ -530,7 +543,8 @@ class Store:
         while over > 0 and left and self._count:
             fuller = self._fuller(segment)
             for _ in range(min(left, MAX_EVICTIONS_PER_SEGMENT, fuller.count)):
-                freed = fuller.evict(self.on_evict)
+                key, freed = fuller.evict()
+                self._report_eviction(key)
                 self.bytes -= freed
                 self._count -= 1
                 self.stats.evictions += 1

@@ -709,19 +709,23 @@ class MemoryEstimate(_message.Message):
 
     FACTOR_FIELD_NUMBER: _builtins.int
     HIT_RATIO_FIELD_NUMBER: _builtins.int
+    SAMPLED_KEYS_FIELD_NUMBER: _builtins.int
     factor: _builtins.float
     """The memory, relative to max_bytes: 0.5 or 2."""
     hit_ratio: _builtins.float
     """The hit ratio of this part to expect, 0 to 1."""
+    sampled_keys: _builtins.int
+    """Number of keys in the sample. With fewer than about a hundred, the estimate is rough."""
     def __init__(
         self,
         *,
         factor: _builtins.float = ...,
         hit_ratio: _builtins.float = ...,
+        sampled_keys: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["factor", b"factor", "hit_ratio", b"hit_ratio"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["factor", b"factor", "hit_ratio", b"hit_ratio", "sampled_keys", b"sampled_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -740,6 +744,9 @@ class NamespaceUsage(_message.Message):
     MISSES_FIELD_NUMBER: _builtins.int
     SAVED_SECONDS_FIELD_NUMBER: _builtins.int
     SAVED_BYTES_FIELD_NUMBER: _builtins.int
+    MISS_CAUSES_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    VERIFIED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace; empty for keys without one."""
     entries: _builtins.int
@@ -756,6 +763,18 @@ class NamespaceUsage(_message.Message):
     """Load time that the hits saved, in seconds, according to SetRequest.load_seconds."""
     saved_bytes: _builtins.int
     """Bytes saved by compression."""
+    @_builtins.property
+    def miss_causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissCount]:
+        """The misses by cause, without causes that have none. The latest few may not be counted yet."""
+
+    @_builtins.property
+    def expired(self) -> Global___ExpiredMisses:
+        """More about the misses whose cause is "expired"."""
+
+    @_builtins.property
+    def verified(self) -> Global___VerifiedHits:
+        """The results of verification; absent if no hit was verified."""
+
     def __init__(
         self,
         *,
@@ -766,14 +785,113 @@ class NamespaceUsage(_message.Message):
         misses: _builtins.int = ...,
         saved_seconds: _builtins.float = ...,
         saved_bytes: _builtins.int = ...,
+        miss_causes: _abc.Iterable[Global___MissCount] | None = ...,
+        expired: Global___ExpiredMisses | None = ...,
+        verified: Global___VerifiedHits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "hits", b"hits", "misses", b"misses", "namespace", b"namespace", "saved_bytes", b"saved_bytes", "saved_seconds", b"saved_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "expired", b"expired", "hits", b"hits", "miss_causes", b"miss_causes", "misses", b"misses", "namespace", b"namespace", "saved_bytes", b"saved_bytes", "saved_seconds", b"saved_seconds", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NamespaceUsage: _TypeAlias = NamespaceUsage  # noqa: Y015
+
+@_typing.final
+class MissCount(_message.Message):
+    """The misses with one cause. The causes of removals that were long ago are estimated from a sample of the keys."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    MISSES_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """"expired", "evicted", "deleted", "invalidated_tag", "invalidated_prefix", "invalidated_follower",
+    "invalidated_region", "lost", "too_large", "not_seen" or "unknown"; see docs/guides/hit-ratio-and-staleness.md.
+    """
+    misses: _builtins.int
+    """Their number."""
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        misses: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "misses", b"misses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissCount: _TypeAlias = MissCount  # noqa: Y015
+
+@_typing.final
+class ExpiredMisses(_message.Message):
+    """Parts of the misses that follow an expiry."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AVOIDABLE_FIELD_NUMBER: _builtins.int
+    COMPARED_FIELD_NUMBER: _builtins.int
+    UNCHANGED_FIELD_NUMBER: _builtins.int
+    avoidable: _builtins.int
+    """Those that ten times the time to live would have made hits, given enough memory."""
+    compared: _builtins.int
+    """Those whose value was compared with the key's previous one, which had expired too."""
+    unchanged: _builtins.int
+    """Those of `compared` whose value was the same."""
+    def __init__(
+        self,
+        *,
+        avoidable: _builtins.int = ...,
+        compared: _builtins.int = ...,
+        unchanged: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["avoidable", b"avoidable", "compared", b"compared", "unchanged", b"unchanged"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpiredMisses: _TypeAlias = ExpiredMisses  # noqa: Y015
+
+@_typing.final
+class VerifiedHits(_message.Message):
+    """Hits that were compared with a new load (the setting verify), by result."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CURRENT_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
+    UNSTABLE_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    STALE_SECONDS_AGO_FIELD_NUMBER: _builtins.int
+    current: _builtins.int
+    """The values were equal, or the entry was replaced or invalidated within verify_grace_seconds."""
+    stale: _builtins.int
+    """They differed, and still did after that time."""
+    unstable: _builtins.int
+    """Two loads gave two other values, so nothing can be said."""
+    unconfirmed: _builtins.int
+    """They differed, but the entry went, or was not read again, before a second load."""
+    stale_seconds_ago: _builtins.float
+    """Seconds since a stale entry was last found; 0 if none was."""
+    def __init__(
+        self,
+        *,
+        current: _builtins.int = ...,
+        stale: _builtins.int = ...,
+        unstable: _builtins.int = ...,
+        unconfirmed: _builtins.int = ...,
+        stale_seconds_ago: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["current", b"current", "stale", b"stale", "stale_seconds_ago", b"stale_seconds_ago", "unconfirmed", b"unconfirmed", "unstable", b"unstable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerifiedHits: _TypeAlias = VerifiedHits  # noqa: Y015
 
 @_typing.final
 class CallerUsage(_message.Message):

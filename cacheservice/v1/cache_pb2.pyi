@@ -287,7 +287,7 @@ class _FlatKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatKind.Val
     FLAT_KIND_GET_NEAREST: _FlatKind.ValueType  # 2
     """As GET, with READ_PREFERENCE_NEAREST."""
     FLAT_KIND_GET_OR_LEASE: _FlatKind.ValueType  # 3
-    """As GET, and asks for the lease with `short_first`."""
+    """As GET, and asks for the lease with `short_first` and `verifies`."""
     FLAT_KIND_SET: _FlatKind.ValueType  # 4
     """Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas."""
     FLAT_KIND_SET_IF_ABSENT: _FlatKind.ValueType  # 5
@@ -333,7 +333,7 @@ compressed value or a lease, gets GetResultColumns instead.
 FLAT_KIND_GET_NEAREST: FlatKind.ValueType  # 2
 """As GET, with READ_PREFERENCE_NEAREST."""
 FLAT_KIND_GET_OR_LEASE: FlatKind.ValueType  # 3
-"""As GET, and asks for the lease with `short_first`."""
+"""As GET, and asks for the lease with `short_first` and `verifies`."""
 FLAT_KIND_SET: FlatKind.ValueType  # 4
 """Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas."""
 FLAT_KIND_SET_IF_ABSENT: FlatKind.ValueType  # 5
@@ -378,6 +378,7 @@ class LeaseOptions(_message.Message):
     WAIT_MS_FIELD_NUMBER: _builtins.int
     SPARES_ORIGIN_FIELD_NUMBER: _builtins.int
     SHORT_FIRST_FIELD_NUMBER: _builtins.int
+    VERIFIES_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -391,16 +392,21 @@ class LeaseOptions(_message.Message):
     response is lost. Renew it 250 and 500 milliseconds after the response. Ignored if the key's previous lease has
     expired within the last lease_ms: its holder may still be loading, and the next one may be unable to renew too.
     """
+    verifies: _builtins.bool
+    """True: the caller verifies hits. In a namespace with the setting verify, a HIT or ABSENT may then come with a lease
+    and `verify`.
+    """
     def __init__(
         self,
         *,
         wait_ms: _builtins.int = ...,
         spares_origin: _builtins.bool = ...,
         short_first: _builtins.bool = ...,
+        verifies: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["short_first", b"short_first", "spares_origin", b"spares_origin", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["short_first", b"short_first", "spares_origin", b"spares_origin", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -501,6 +507,7 @@ class GetResponse(_message.Message):
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
     RECENTLY_CHANGED_FIELD_NUMBER: _builtins.int
+    VERIFY_FIELD_NUMBER: _builtins.int
     LOAD_FAILURE_FIELD_NUMBER: _builtins.int
     HOT_MS_FIELD_NUMBER: _builtins.int
     SERVED_BY_FIELD_NUMBER: _builtins.int
@@ -531,6 +538,10 @@ class GetResponse(_message.Message):
     recently_changed: _builtins.bool
     """With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a
     database replica may still have the old value. The loaded value is cached only until that time ends.
+    """
+    verify: _builtins.bool
+    """With a lease_token: load the value, but do not Set it. Compare it with this one, and call ReleaseLease with
+    `verification`. Use this response's value, unless ReleaseLease says that it is stale.
     """
     hot_ms: _builtins.int
     """Not 0: the key is hot. For this many milliseconds, the caller should spread its reads over all owners, or use a
@@ -568,6 +579,7 @@ class GetResponse(_message.Message):
         lease_token: _builtins.bytes = ...,
         lease_ms: _builtins.int = ...,
         recently_changed: _builtins.bool = ...,
+        verify: _builtins.bool = ...,
         load_failure: Global___LoadFailure | None = ...,
         hot_ms: _builtins.int = ...,
         served_by: _builtins.str = ...,
@@ -578,7 +590,7 @@ class GetResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["load_failure", b"load_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ttl_seconds", b"ttl_seconds", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ttl_seconds", b"ttl_seconds", "value", b"value", "verify", b"verify", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -790,6 +802,8 @@ class ReleaseLeaseRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    VERIFICATION_FIELD_NUMBER: _builtins.int
+    TOO_LARGE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
@@ -799,20 +813,56 @@ class ReleaseLeaseRequest(_message.Message):
     in a row, no lease is granted for the namespace's retry_seconds. Empty: the load was abandoned, and the next
     caller gets the lease.
     """
+    too_large: _builtins.bool
+    """True: the value could not be stored, because it is too large. Only for the causes of misses; lease_token may be
+    empty then.
+    """
+    @_builtins.property
+    def verification(self) -> Global___Verification:
+        """Under a lease with `verify`: what the load has found."""
+
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         lease_token: _builtins.bytes = ...,
         error: _builtins.str = ...,
+        verification: Global___Verification | None = ...,
+        too_large: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["verification", b"verification"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "too_large", b"too_large", "verification", b"verification"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReleaseLeaseRequest: _TypeAlias = ReleaseLeaseRequest  # noqa: Y015
+
+@_typing.final
+class Verification(_message.Message):
+    """The comparison of a cached value with the one that its origin has now."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIFFERS_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    differs: _builtins.bool
+    """True: they differ, also when they are decoded; or only one of them is absent."""
+    digest: _builtins.int
+    """If they differ: XXH3-64 (seed 0) of the loaded value as it would be stored; 0 if the origin has none."""
+    def __init__(
+        self,
+        *,
+        differs: _builtins.bool = ...,
+        digest: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["differs", b"differs", "digest", b"digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Verification: _TypeAlias = Verification  # noqa: Y015
 
 @_typing.final
 class ReleaseLeaseResponse(_message.Message):
@@ -822,9 +872,17 @@ class ReleaseLeaseResponse(_message.Message):
 
     OUTCOME_FIELD_NUMBER: _builtins.int
     FALLBACK_FIELD_NUMBER: _builtins.int
+    STALE_VERSION_FIELD_NUMBER: _builtins.int
+    STALE_AGE_SECONDS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     outcome: Global___ReleaseLeaseOutcome.ValueType
     """The outcome."""
+    stale_version: _builtins.int
+    """Not 0: the verification has shown that the entry with this version is stale. Delete it with if_version, and use
+    the loaded value.
+    """
+    stale_age_seconds: _builtins.float
+    """With stale_version: seconds since that entry was written."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -838,11 +896,13 @@ class ReleaseLeaseResponse(_message.Message):
         *,
         outcome: Global___ReleaseLeaseOutcome.ValueType = ...,
         fallback: Global___GetResponse | None = ...,
+        stale_version: _builtins.int = ...,
+        stale_age_seconds: _builtins.float = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fallback", b"fallback"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fallback", b"fallback", "outcome", b"outcome", "ring_epoch", b"ring_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fallback", b"fallback", "outcome", b"outcome", "ring_epoch", b"ring_epoch", "stale_age_seconds", b"stale_age_seconds", "stale_version", b"stale_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2166,6 +2226,7 @@ class LeaseAt(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
     RECENTLY_CHANGED_FIELD_NUMBER: _builtins.int
+    VERIFY_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The key's position in the batch, from 0."""
     token: _builtins.bytes
@@ -2174,6 +2235,8 @@ class LeaseAt(_message.Message):
     """As lease_ms of GetResponse."""
     recently_changed: _builtins.bool
     """As recently_changed of GetResponse."""
+    verify: _builtins.bool
+    """As verify of GetResponse."""
     def __init__(
         self,
         *,
@@ -2181,10 +2244,11 @@ class LeaseAt(_message.Message):
         token: _builtins.bytes = ...,
         lease_ms: _builtins.int = ...,
         recently_changed: _builtins.bool = ...,
+        verify: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "lease_ms", b"lease_ms", "recently_changed", b"recently_changed", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "lease_ms", b"lease_ms", "recently_changed", b"recently_changed", "token", b"token", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3168,3 +3232,187 @@ class ExportResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExportResponse: _TypeAlias = ExportResponse  # noqa: Y015
+
+@_typing.final
+class ExplainRequest(_message.Message):
+    """The key to explain."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key, 1 to 3,072 bytes."""
+    this_node_only: _builtins.bool
+    """True: the called node answers from its own memory, even if it is not the key's primary."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        this_node_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "this_node_only", b"this_node_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExplainRequest: _TypeAlias = ExplainRequest  # noqa: Y015
+
+@_typing.final
+class ExplainResponse(_message.Message):
+    """What a key's primary knows about it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RulesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    RULES_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    MISS_FIELD_NUMBER: _builtins.int
+    RING_EPOCH_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node that has answered."""
+    namespace: _builtins.str
+    """The key's namespace; empty if it has none."""
+    ring_epoch: _builtins.int
+    """The called node's ring epoch."""
+    @_builtins.property
+    def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that hold the key, its primary first."""
+
+    @_builtins.property
+    def rules(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Settings that apply to the key, by name: its consistency, its eviction policy, and all that are not at their
+        defaults.
+        """
+
+    @_builtins.property
+    def entry(self) -> Global___ExplainedEntry:
+        """The entry; absent if there is none."""
+
+    @_builtins.property
+    def miss(self) -> Global___ExplainedMiss:
+        """Why a read would miss; absent if it would not."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        owners: _abc.Iterable[_builtins.str] | None = ...,
+        namespace: _builtins.str = ...,
+        rules: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        entry: Global___ExplainedEntry | None = ...,
+        miss: Global___ExplainedMiss | None = ...,
+        ring_epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "miss", b"miss"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "miss", b"miss", "namespace", b"namespace", "node_id", b"node_id", "owners", b"owners", "ring_epoch", b"ring_epoch", "rules", b"rules"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExplainResponse: _TypeAlias = ExplainResponse  # noqa: Y015
+
+@_typing.final
+class ExplainedEntry(_message.Message):
+    """An entry without its value."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    VALUE_BYTES_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    TTL_SECONDS_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """"value", "absent" (a negative entry), "hash", "list", "set" or "sorted_set"."""
+    version: _builtins.int
+    """As in GetResponse."""
+    age_seconds: _builtins.float
+    """Seconds since it was written."""
+    value_bytes: _builtins.int
+    """Size of its value in bytes, uncompressed."""
+    ttl_seconds: _builtins.float
+    """Seconds until it expires; negative if it has expired, and is kept as a stale value. Absent if it never expires."""
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Its tags."""
+
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        version: _builtins.int = ...,
+        age_seconds: _builtins.float = ...,
+        value_bytes: _builtins.int = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        ttl_seconds: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ttl_seconds", b"_ttl_seconds", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ttl_seconds", b"_ttl_seconds", "age_seconds", b"age_seconds", "kind", b"kind", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__ttl_seconds: _TypeAlias = _typing.Literal["ttl_seconds"]  # noqa: Y015
+    _WhichOneofArgType__ttl_seconds: _TypeAlias = _typing.Literal["_ttl_seconds", b"_ttl_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_seconds) -> _WhichOneofReturnType__ttl_seconds | None: ...
+
+Global___ExplainedEntry: _TypeAlias = ExplainedEntry  # noqa: Y015
+
+@_typing.final
+class ExplainedMiss(_message.Message):
+    """Why a key has no entry."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SECONDS_AGO_FIELD_NUMBER: _builtins.int
+    PATTERN_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """As in MissCount of admin.proto."""
+    seconds_ago: _builtins.float
+    """Seconds since that happened; absent if that is not known."""
+    pattern: _builtins.str
+    """The tag or prefix, if the entry was invalidated by a call that named only one."""
+    caller: _builtins.str
+    """The application that deleted or invalidated the entry, as in CallerUsage; empty if it is not known."""
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        seconds_ago: _builtins.float | None = ...,
+        pattern: _builtins.str = ...,
+        caller: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_ago", b"_seconds_ago", "seconds_ago", b"seconds_ago"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_ago", b"_seconds_ago", "caller", b"caller", "cause", b"cause", "pattern", b"pattern", "seconds_ago", b"seconds_ago"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__seconds_ago: _TypeAlias = _typing.Literal["seconds_ago"]  # noqa: Y015
+    _WhichOneofArgType__seconds_ago: _TypeAlias = _typing.Literal["_seconds_ago", b"_seconds_ago"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seconds_ago) -> _WhichOneofReturnType__seconds_ago | None: ...
+
+Global___ExplainedMiss: _TypeAlias = ExplainedMiss  # noqa: Y015

@@ -120,6 +120,11 @@ class CacheServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.ExportRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExportResponse.FromString,
                 _registered_method=True)
+        self.Explain = channel.unary_unary(
+                '/cacheservice.v1.CacheService/Explain',
+                request_serializer=cacheservice_dot_v1_dot_cache__pb2.ExplainRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExplainResponse.FromString,
+                _registered_method=True)
 
 
 class CacheServiceServicer(object):
@@ -277,6 +282,14 @@ class CacheServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Explain(self, request, context):
+        """Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
+        count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CacheServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -364,6 +377,11 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     servicer.Export,
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExportRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_cache__pb2.ExportResponse.SerializeToString,
+            ),
+            'Explain': grpc.unary_unary_rpc_method_handler(
+                    servicer.Explain,
+                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExplainRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.ExplainResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -826,6 +844,33 @@ class CacheService(object):
             '/cacheservice.v1.CacheService/Export',
             cacheservice_dot_v1_dot_cache__pb2.ExportRequest.SerializeToString,
             cacheservice_dot_v1_dot_cache__pb2.ExportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Explain(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cacheservice.v1.CacheService/Explain',
+            cacheservice_dot_v1_dot_cache__pb2.ExplainRequest.SerializeToString,
+            cacheservice_dot_v1_dot_cache__pb2.ExplainResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -150,6 +150,10 @@ class CacheServiceStub:
     the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
     Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
     """
+    Explain: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ExplainRequest, _cache_pb2.ExplainResponse]
+    """Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
+    count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
+    """
 
 @_typing.type_check_only
 class CacheServiceAsyncStub(CacheServiceStub):
@@ -231,6 +235,10 @@ class CacheServiceAsyncStub(CacheServiceStub):
     """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
     the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
     Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+    """
+    Explain: _aio.UnaryUnaryMultiCallable[_cache_pb2.ExplainRequest, _cache_pb2.ExplainResponse]  # type: ignore[assignment]
+    """Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
+    count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
     """
 
 class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -412,6 +420,16 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
         the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
         Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+        """
+
+    @_abc_1.abstractmethod
+    def Explain(
+        self,
+        request: _cache_pb2.ExplainRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cache_pb2.ExplainResponse, _abc.Awaitable[_cache_pb2.ExplainResponse]]:
+        """Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
+        count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
         """
 
 def add_CacheServiceServicer_to_server(servicer: CacheServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

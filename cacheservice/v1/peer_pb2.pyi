@@ -1859,6 +1859,9 @@ class InvalidateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RANGE_TOMBSTONES_FIELD_NUMBER: _builtins.int
+    CALLER_FIELD_NUMBER: _builtins.int
+    caller: _builtins.str
+    """The application that has asked for it, for the causes of misses; empty if it is sent late."""
     @_builtins.property
     def range_tombstones(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeTombstone]:
         """At most 10,000."""
@@ -1867,10 +1870,11 @@ class InvalidateRequest(_message.Message):
         self,
         *,
         range_tombstones: _abc.Iterable[Global___RangeTombstone] | None = ...,
+        caller: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["range_tombstones", b"range_tombstones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "range_tombstones", b"range_tombstones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

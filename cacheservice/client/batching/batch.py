@@ -470,6 +470,8 @@ class LeasedRead(NamedTuple):
     """How long the lease lasts unless it is renewed."""
     recently_changed: bool = False
     """Whether the lease was granted within the key's settle window."""
+    verify: bool = False
+    """Whether the loaded value is to be compared with `value`, and not stored."""
 
     @property
     def is_pending(self) -> bool:
@@ -489,6 +491,7 @@ class LeasedRead(NamedTuple):
             None,
             response.lease_ms,
             response.recently_changed,
+            response.verify,
         )
 
 
@@ -546,7 +549,8 @@ class LeasedReadBatch(ReadBatch):
 
     def _fill(self, request: pb.ExchangeRequest) -> None:
         super()._fill(request)
-        request.get.lease.short_first = True
+        lease = request.get.lease
+        lease.short_first = lease.verifies = True
 
     def results(self, response: pb.ExchangeResponse) -> list[Any]:
         columns = response.get
@@ -556,13 +560,25 @@ class LeasedReadBatch(ReadBatch):
         found: list[Any] = [
             new_tuple(
                 LeasedRead,
-                (None if outcome in NO_VALUE else values[row], outcome != _MISS, b"", None, None, 0, False),
+                (
+                    None if outcome in NO_VALUE else values[row],
+                    outcome != _MISS,
+                    b"",
+                    None,
+                    None,
+                    0,
+                    False,
+                    False,
+                ),
             )
             for row, outcome in enumerate(outcomes)
         ]
         for lease in columns.leases[:]:
             found[lease.index] = found[lease.index]._replace(
-                token=lease.token, lease_ms=lease.lease_ms, recently_changed=lease.recently_changed
+                token=lease.token,
+                lease_ms=lease.lease_ms,
+                recently_changed=lease.recently_changed,
+                verify=lease.verify,
             )
         for at in columns.load_failures[:]:
             found[at.index] = found[at.index]._replace(failure=at.failure)

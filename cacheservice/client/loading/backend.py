@@ -100,11 +100,11 @@ class ValueBackend:
             for result in batch.results
         ]
 
-    async def release(self, key: str, token: bytes, error: str, extra_seconds: float) -> LeasedRead | None:
-        """Releases a lease, reporting the loader's `error`. Returns a stale entry if one may be served."""
-        request = pb.ReleaseLeaseRequest(key=key, lease_token=token, error=error)
-        response = await self._execute(RpcOperation(OperationBatch, key, request), extra_seconds)
-        return LeasedRead.of(response.fallback) if response.HasField("fallback") else None
+    async def release(self, request: pb.ReleaseLeaseRequest, extra_seconds: float) -> pb.ReleaseLeaseResponse:
+        response: pb.ReleaseLeaseResponse = await self._execute(
+            RpcOperation(OperationBatch, request.key, request), extra_seconds
+        )
+        return response
 
     async def renew(self, leases: Sequence[tuple[str, bytes]]) -> None:
         """Renews leases, given as pairs of key and token, in one call."""

@@ -14,10 +14,18 @@ from typing import Any
 from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
 from cacheservice.client.loading.load import CachingOptions, Load
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, Overloaded, Unavailable, format_key
+from cacheservice.errors import (
+    CacheServiceError,
+    DeadlineExceeded,
+    Overloaded,
+    ResourceExhausted,
+    Unavailable,
+    format_key,
+)
 from cacheservice.limits import MAX_BATCH
 from cacheservice.telemetry.otel import untraced_context
 from cacheservice.util.futures import UPKEEP
+from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
 
@@ -69,14 +77,20 @@ class LeaseKeeper:
         """
         if not token:
             return None
-        send = partial(self._backend.release, key, token, "" if error is None else describe_error(error))
+        message = "" if error is None else describe_error(error)
+        response = await self.send_release(pb.ReleaseLeaseRequest(key=key, lease_token=token, error=message))
+        return LeasedRead.of(response.fallback) if response.HasField("fallback") else None
+
+    async def send_release(self, request: pb.ReleaseLeaseRequest) -> pb.ReleaseLeaseResponse:
+        """Returns an empty response if the node gives none."""
+        send = partial(self._backend.release, request)
         try:
             return await send(0)
         except CacheServiceError as failure:
-            _log.debug("could not release the lease of %s: %s", format_key(key), failure)
+            _log.debug("could not release the lease of %s: %s", format_key(request.key), failure)
             if isinstance(failure, Overloaded):
                 self._spawn(self._retry(send))
-            return None
+            return pb.ReleaseLeaseResponse()
 
     def renew(self, held: Sequence[tuple[str, bytes]]) -> None:
         """Renews pairs of key and token in the background, so that a hung node delays no later renewal."""
@@ -170,7 +184,10 @@ class LeaseKeeper:
 
     async def _abandon(self, fill: Fill, error: CacheServiceError) -> None:
         _log.warning("loaded %s, but could not cache it: %s", format_key(fill.key), error)
-        await self.release(fill.key, fill.token)
+        too_large = error.metadata.get("field") == "value" or type(error) is ResourceExhausted
+        await self.send_release(
+            pb.ReleaseLeaseRequest(key=fill.key, lease_token=fill.token, too_large=too_large)
+        )
 
 
 def describe_error(error: BaseException) -> str:

@@ -73,6 +73,8 @@ class Load:
     """Called, in any thread, if this object is abandoned or garbage collected before the load ended."""
     lease_seconds: float = 0
     recently_changed: bool = False
+    verify: bool = False
+    """Whether the result is to be compared with `current`, and not stored."""
     began: float = field(default_factory=time.perf_counter)
     renew_after: float = field(init=False)
     """The duration of the load, in seconds, at which its lease is renewed next."""

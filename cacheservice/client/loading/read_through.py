@@ -25,6 +25,7 @@ from cacheservice.client.loading.load import (
     running_loads,
 )
 from cacheservice.client.loading.single_flight import SingleFlight
+from cacheservice.client.loading.verification import compare
 from cacheservice.client.loading.write_behind import UnsavedValues, WriteBehind, merged
 from cacheservice.client.values.arguments import Duration, check_iterable, checked_milliseconds, checked_texts
 from cacheservice.client.values.functions import WrongFunction, call_async
@@ -270,6 +271,7 @@ class ReadThrough:
             if load.current is not None and self._put(plan, load.key, load.current.value):
                 plan.refreshes.append(load)
             else:
+                load.verify = False
                 plan.due.append(load)
 
     async def _remove(self, key: str) -> None:
@@ -351,9 +353,31 @@ class ReadThrough:
         except Exception as error:
             await self.abort(loads, error)
             raise
+        results = list(zip(loads, encoded, cached, strict=True))
+        verified = [result for result in results if result[0].verify]
         with self._loads.ending(loads):
-            await self._loads.finish(loads, encoded, options, cached)
+            await self._loads.finish([result for result in results if not result[0].verify], options)
+            if verified:
+                are_stale = await asyncio.gather(*(self._verify(*result) for result in verified))
+                for (load, _, _), is_stale in zip(verified, are_stale, strict=True):
+                    if load.current is not None and not is_stale:
+                        read[load.key] = _decode(self._values, load.key, load.current.value)
         return read
+
+    async def _verify(self, load: Load, loaded: bytes | None, is_cacheable: bool) -> bool:
+        """Reports whether the cached value differs. Returns whether it is stale, and deletes it then."""
+        key, current = load.key, load.current
+        found = compare(self._values, key, current.value, loaded) if current and is_cacheable else None
+        response = await self._loads.report(load, found)
+        if response.stale_version:
+            _log.warning(
+                "%s is stale; it was written %.1f s ago", format_key(key), response.stale_age_seconds
+            )
+            try:
+                await self._host.delete(key, if_version=response.stale_version)
+            except CacheServiceError as error:
+                _log.warning("could not delete %s: %s", format_key(key), error)
+        return response.stale_version > 0
 
     def _decode_loaded(self, key: str, data: bytes | None) -> Any:
         if data is None and not self._values.allows_absence:
@@ -386,7 +410,10 @@ class ReadThrough:
         if value is not None:
             self._decode_loaded(key, self._values.encode(key, value))
         await self._host.delete(key)
-        return next(iter((await self._loads.acquire([key])).loads), None)
+        load = next(iter((await self._loads.acquire([key])).loads), None)
+        if load is not None:
+            load.verify = False
+        return load
 
     async def end_write(self, load: Load | None, key: str, value: Any, options: CachingOptions) -> None:
         """Caches the value. Removes the key unless the nodes confirm that the lease was still valid."""

@@ -323,31 +323,33 @@ class SingleFlight:
         return None if found.is_servable and wait.polls == earlier_polls else found
 
     async def finish(
-        self,
-        loads: Sequence[Load],
-        values: Sequence[bytes | None],
-        options: CachingOptions,
-        cached: Sequence[bool],
+        self, results: Sequence[tuple[Load, bytes | None, bool]], options: CachingOptions
     ) -> None:
         """Stores loaded values, None if there is none, and hands them to all callers that wait for them.
 
-        Values that are not to be `cached` go only to callers in this process that came before the load.
+        Each comes with whether it is to be cached. If not, it goes only to callers in this process that came
+        before the load.
         """
-        loaded = list(zip(loads, values, strict=True))
-        to_fill = [
-            item for item, is_cached in zip(loaded, cached, strict=True) if item[0].token and is_cached
-        ]
-        for load, is_cached in zip(loads, cached, strict=True):
+        to_fill = [(load, value) for load, value, is_cached in results if load.token and is_cached]
+        for load, _, is_cached in results:
             if not is_cached:
                 self.release_lease(load.key, load.token)
             if load.in_outage:
                 load.as_of = time.monotonic()  # No node can confirm it. Sharing it protects the origin.
         await self._leases.fill(to_fill, options)
-        for load, value in loaded:
+        for load, value, _ in results:
             self._errors.forget(load.key)
             self._end(load)
             if not load.done.done():
                 load.done.set_result(LoadResult(value, load.as_of))
+
+    async def report(self, load: Load, found: pb.Verification | None) -> pb.ReleaseLeaseResponse:
+        """Ends a load for verification, with its result if it has one. Callers that wait read again."""
+        request = pb.ReleaseLeaseRequest(key=load.key, lease_token=load.token, verification=found)
+        response = await self._leases.send_release(request)
+        self._end(load)
+        load.done.cancel()
+        return response
 
     async def fail(self, load: Load, error: BaseException | None) -> LeasedRead | None:
         """Releases the lease because the load failed, or because no caller wants it any more (None).
@@ -411,7 +413,14 @@ class SingleFlight:
         else:
             current = found if found.is_servable else None
             load = Load(
-                key, found.token, current, done, self._lost, found.lease_ms / 1_000, found.recently_changed
+                key,
+                found.token,
+                current,
+                done,
+                self._lost,
+                found.lease_ms / 1_000,
+                found.recently_changed,
+                found.verify,
             )
             self._start_renewing()
         load.as_of = time.monotonic()

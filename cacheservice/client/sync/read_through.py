@@ -117,4 +117,8 @@ def _load(
         run(lambda steps: steps.abort(loads, None))
         raise
     else:
-        plan.found |= run(lambda steps: steps.complete(loads, values, options))
+        try:
+            plan.found |= run(lambda steps: steps.complete(loads, values, options))
+        except Exception:
+            if not all(load.verify for load in loads):  # A verification must not make a hit fail.
+                raise

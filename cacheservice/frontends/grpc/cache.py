@@ -147,6 +147,10 @@ class CacheServicer:
         caller = caller_of(self._gateway, context)
         return (await resolve(self._gateway.export(caller, request, time_left_ms(context)))).parts()
 
+    async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
+        caller = caller_of(self._gateway, context)
+        return await resolve(self._gateway.explain(caller, request, time_left_ms(context)))
+
     async def _encode_batch(
         self, response: BatchResponse, results: Sequence[Result], fill: Callable[[Any, Any], None]
     ) -> Any:

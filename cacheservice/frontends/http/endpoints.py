@@ -3,30 +3,42 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from http import HTTPStatus
 from importlib.resources import files
 from typing import Final
+from urllib.parse import parse_qs
 
+from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
 from cacheservice.frontends.http.prometheus import CONTENT_TYPE, info_of, text_of
 from cacheservice.frontends.http.server import HttpServer, Response
 from cacheservice.server.readiness import Health
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
 
 _PAGE: Final = files("cacheservice.frontends.http").joinpath("page.html").read_bytes()
+_STATUSES: Final = {InvalidArgument: HTTPStatus.BAD_REQUEST, PermissionDenied: HTTPStatus.FORBIDDEN}
 _CHARACTERS_PER_STEP: Final = 16_000
 """Amount of rendered metrics after which a scrape yields to the event loop."""
 
 
 def http_server(telemetry: NodeTelemetry, health: Health) -> HttpServer:
-    """Returns an unbound server for the status page, /cluster, /metrics, /healthz and /readyz."""
+    """Returns an unbound server for the status page, /cluster, /why, /metrics, /healthz and /readyz."""
 
-    async def page() -> Response:
+    async def page(_: str) -> Response:
         return Response(_PAGE, "text/html; charset=utf-8")
 
-    async def cluster() -> Response:
+    async def cluster(_: str) -> Response:
         return Response(await telemetry.cluster_report(), "application/json")
 
-    async def metrics() -> Response:
+    async def why(query: str) -> Response:
+        try:
+            lines = await telemetry.why(parse_qs(query).get("key", [""])[0])
+        except CacheServiceError as error:
+            status = _STATUSES.get(type(error), HTTPStatus.SERVICE_UNAVAILABLE)
+            return Response(f"{error.message}\n".encode(), status=status)
+        return Response(json.dumps(lines).encode(), "application/json")
+
+    async def metrics(_: str) -> Response:
         size = 0
         texts = [info_of(telemetry.resource.attributes)]
         for metric in await telemetry.metrics():
@@ -37,15 +49,22 @@ def http_server(telemetry: NodeTelemetry, health: Health) -> HttpServer:
                 await asyncio.sleep(0)
         return Response("".join(texts).encode(), CONTENT_TYPE)
 
-    async def liveness() -> Response:
+    async def liveness(_: str) -> Response:
         return Response(b"alive\n")
 
-    async def readiness() -> Response:
+    async def readiness(_: str) -> Response:
         if health.is_ready():
             return Response(b"ready\n")
         reason = f"not ready{health.reason and ': '}{health.reason}\n"
         return Response(reason.encode(), status=HTTPStatus.SERVICE_UNAVAILABLE)
 
     return HttpServer(
-        {"/": page, "/cluster": cluster, "/metrics": metrics, "/healthz": liveness, "/readyz": readiness}
+        {
+            "/": page,
+            "/cluster": cluster,
+            "/why": why,
+            "/metrics": metrics,
+            "/healthz": liveness,
+            "/readyz": readiness,
+        }
     )

@@ -31,7 +31,8 @@ class Response(NamedTuple):
     status: HTTPStatus = HTTPStatus.OK
 
 
-PageHandler = Callable[[], Awaitable[Response]]
+PageHandler = Callable[[str], Awaitable[Response]]
+"""Gets the query: the part of the request's target after "?"."""
 
 
 class HttpServer:
@@ -113,12 +114,13 @@ class HttpServer:
             raise ConnectionResetError("the client closed the connection without a request")
         if event.method not in (b"GET", b"HEAD"):
             return Response(b"only GET is served\n", status=HTTPStatus.METHOD_NOT_ALLOWED), True
-        page = self._pages.get(event.target.partition(b"?")[0].decode("latin-1"))
+        path, _, query = event.target.decode("latin-1").partition("?")
+        page = self._pages.get(path)
         if page is None:
             known = f"available paths: {', '.join(self._pages)}\n"
             return Response(known.encode(), status=HTTPStatus.NOT_FOUND), event.method == b"GET"
         try:
-            return await page(), event.method == b"GET"
+            return await page(query), event.method == b"GET"
         except Exception:
             _log.exception("bug while handling an HTTP request")
             bug = b"internal error; the node's log has the details\n"

@@ -523,6 +523,7 @@ class Invalidations:
         kind = tombstones[0].kind
 
         def on_removed(key: str) -> bool:
+            self._shard.observer.invalidated(key, tombstones)
             if plain_kind(kind) is RangeKind.TAG:  # A request for a lease names no tags.
                 self._shard.settling.changed(key)
             return self._ownership.is_primary(key)

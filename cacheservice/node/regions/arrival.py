@@ -22,6 +22,7 @@ from cacheservice.node.region_messages import TIMEOUT_MS
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Slot
 from cacheservice.node.shard import merging, room
 from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, is_collection, pack, tags_of, unpack, value_of
 
@@ -46,7 +47,7 @@ def is_repetition(record: OutboxRecord, known: OutboxRecord) -> bool:
 def removal(shard: Shard, key: str, now: int) -> Change:
     """Deletes the key like a client, and returns the change to commit."""
     version = shard.next_version()
-    shard.remove(key, version)
+    shard.remove(key, version, Deleter.REGION)
     return Change(key, version, None, completions=shard.completions.unchanged(key, now))
 
 

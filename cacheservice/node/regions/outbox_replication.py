@@ -22,6 +22,7 @@ from cacheservice.node.regions.outbox.backups import Backups
 from cacheservice.node.regions.outbox.outbox import Outbox, Slot
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring
@@ -182,7 +183,7 @@ class OutboxReplication:
                 return
         if is_undone := self._is_undone(record):
             record = _with_version(record, shard.next_version())
-            shard.remove(record.name, record.version)
+            shard.remove(record.name, record.version, Deleter.REGION)
         lingers = shard.namespaces.of(record.name).regions is RegionMode.COPY
         own = record.reissued(shard.version_above(record.stamp), record.known)
         slot = outbox.add(own, self._clock.now_ms(), lingers)

@@ -36,6 +36,7 @@ from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrites, Listed
 from cacheservice.node.shard import large, merging
 from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, Packed, pack
 
@@ -357,7 +358,7 @@ class Reconciliation:
             with suppress(ResourceExhausted):
                 change = self._put(key, version, pack(entry))
         if change is None:
-            shard.remove(key, version)
+            shard.remove(key, version, Deleter.PEER)
             change = Change(key, version, None)
         shard.completions.lose(key, version, now)
         change.attach(shard.completions.unchanged(key, now))

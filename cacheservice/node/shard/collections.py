@@ -31,6 +31,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard import expiry, large, room
 from cacheservice.node.shard.leases import version_in
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard, is_present
 from cacheservice.store import (
     Entry,
@@ -153,7 +154,7 @@ def _write_to_missing(
 
 def _remove(shard: Shard, key: str) -> Change:
     version = shard.next_version()
-    shard.remove(key, version)
+    shard.remove(key, version, Deleter.CLIENT)
     return Change(key, version, None)
 
 

@@ -128,7 +128,7 @@ class Keyspace:
 
         The time to live is as in `expire` if it is `exact`, or if the transaction reads the key too.
         """
-        self.check_value_size(len(value))
+        self.check_value_size(key, len(value))
         head = Entry(b"", 0, self.now, load_ms=expiry.implicit_load_ms(self._shard, key))
         if ttl_ms and (exact or (self._may_read and key in self._operation.reads)):
             head.expires = self._exact_expiry(key, ttl_ms)
@@ -145,7 +145,7 @@ class Keyspace:
 
     def update(self, key: str, value: bytes) -> None:
         """Replaces the value, and keeps the time to live and tags of an existing entry."""
-        self.check_value_size(len(value))
+        self.check_value_size(key, len(value))
         self._stage(key, Item("value", self._next_head(key, False), value))
 
     def check_counter(self, key: str) -> None:
@@ -159,9 +159,10 @@ class Keyspace:
             bound = 'in a namespace with regions = "local" for SET NX, or redis_nx_is_fill if it is no lock'
             raise InvalidArgument.of("key", bound, format_key(key))
 
-    def check_value_size(self, size: int) -> None:
+    def check_value_size(self, key: str, size: int) -> None:
         """Raises InvalidArgument if a value of `size` bytes would be too large."""
         if size > self.max_value_bytes:
+            self._shard.observer.refused(key)
             bound = f"at most {self.max_value_bytes} bytes (max_value_bytes of the nodes)"
             raise InvalidArgument.of("value", bound, str(size))
 
@@ -232,7 +233,7 @@ class Keyspace:
 
     def restore(self, key: str, entry: Entry) -> None:
         """Replaces the key's entry by one from `dump`. The time to live is as in `expire`."""
-        self.check_value_size(len(entry.value))
+        self.check_value_size(key, len(entry.value))
         expires = self._exact_expiry(key, entry.expires - self.now if entry.expires else 0)
         head = Entry(b"", 0, self.now, expires, tags=entry.tags, collection=entry.collection)
         expiry.limit_to_window(self._shard, key, head.derived_from(entry))

@@ -20,7 +20,7 @@ from cacheservice.keys import namespace_of
 from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import Lease, LeaseState, LoadFailure
-from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.settling import LONG_AGO
 from cacheservice.ring import Ring, colocated_in
 
@@ -179,6 +179,11 @@ class Leases:
     def is_held(self, key: str) -> bool:
         """Whether any token may still store a value, even one that has expired."""
         return key in self._held
+
+    def is_loading(self, key: str) -> bool:
+        """Whether a caller holds the key's lease, and it has not expired."""
+        held = self._held.get(key)
+        return held is not None and self._clock.now_ms() < held.until
 
     def age_ms(self, key: str, lease_ms: int) -> int:
         """Returns the time since the key's lease of `lease_ms` was granted or renewed; 0 if none is valid."""
@@ -354,6 +359,8 @@ SLACK_MS: Final = 50
 """Burst tolerance of the load rate limit. Waiting callers poll, so without it the time until the next poll
 would be lost for each load."""
 _SECOND_MS: Final = 1_000
+_LONGEST_POLL_MS: Final = 2_000
+"""Time within which a caller whose load was delayed asks again."""
 _LONG_AGO: Final = -1e18
 
 
@@ -369,6 +376,7 @@ class LoadLimit:
         self._pause_ms = 0.0
         self._last = _LONG_AGO
         """Scheduled time of the last load in ms, which may have begun up to SLACK_MS earlier."""
+        self._delayed_at = _LONG_AGO
         self.set_share(1)
 
     def set_share(self, share: float) -> None:
@@ -379,10 +387,15 @@ class LoadLimit:
         else:
             self._pause_ms = _SECOND_MS / rate if rate else math.inf
 
+    def is_idle(self, now: int) -> bool:
+        """Whether a load would be admitted without slack, and no caller is still waiting for its turn."""
+        return now >= max(self._last + self._pause_ms, self._delayed_at + _LONGEST_POLL_MS)
+
     def wait_ms(self, now: int) -> int:
         """Admits a load and returns 0, or returns the milliseconds until one is admitted, at most 1,000."""
         scheduled = self._last + self._pause_ms
         if now < scheduled - SLACK_MS:
+            self._delayed_at = now
             return math.ceil(min(scheduled - SLACK_MS - now, _SECOND_MS))
         self._last = max(scheduled, now)
         return 0
@@ -391,11 +404,10 @@ class LoadLimit:
 class LoadLimits:
     """This node's load rate limiters by namespace. Namespaces without settings share one."""
 
-    def __init__(self, namespaces: Namespaces) -> None:
-        self._default = _limit(namespaces.default.max_loads_per_second)
-        self._by_name = {
-            name: _limit(policy.max_loads_per_second) for name, policy in namespaces.by_name.items()
-        }
+    def __init__(self, namespaces: Namespaces, rate_of: Callable[[NamespacePolicy], float]) -> None:
+        """`rate_of` returns a namespace's loads per second on all nodes together; 0 for no limit."""
+        self._default = _limit(rate_of(namespaces.default))
+        self._by_name = {name: _limit(rate_of(policy)) for name, policy in namespaces.by_name.items()}
         self._all = [limit for limit in (self._default, *self._by_name.values()) if limit is not None]
 
     def ring_changed(self, ring: Ring, node_id: str) -> None:

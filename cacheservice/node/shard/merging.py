@@ -27,6 +27,7 @@ from cacheservice.node.shard import large
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (
     Packed,
@@ -126,7 +127,7 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
         if change.kind == UNRESOLVED:
             return NO_BASE
         if 0 < stored < version:
-            shard.remove(key, stored)
+            shard.remove(key, stored, Deleter.PEER)
         elif shard.disk.has_journal and not shard.knows(key):
             shard.disk.missed(key)
         if not stored:  # A background restore must not add an entry that the primary has replaced.
@@ -140,7 +141,7 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
     ):
         if current is not None and version_of(current) < version:
             # The entry here was overwritten before the newer one was invalidated.
-            shard.remove(key, version)
+            shard.remove(key, version, Deleter.PEER)
         shard.tombstones.written(key, version)
         shard.outdate_on_disk(key)
         # The range tombstone stands for the key's. For a strict key, 0 would fail the request as "no room".
@@ -152,7 +153,7 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
     if current is not None and not _supersedes(shard, version, packed, current):
         return version_of(current)
     if packed is None:
-        shard.remove(key, version)
+        shard.remove(key, version, Deleter.PEER)
         return version
     if current is None and (written := shard.completions.written(key)) > version:
         return written

@@ -70,6 +70,12 @@ class NamespacePolicy:
     """Time for which a caller that knows nothing of leases waits for another caller's load."""
     settle_ms: int = 0
     """Time after a deletion or invalidation in which a load may still return the old value."""
+    verify: float = 0
+    """Share of the hits whose values are loaded again, and compared."""
+    verify_grace_ms: int = 5_000
+    """Time that an invalidation may take, and that a difference must therefore outlast."""
+    verify_loads_per_second: float = 20
+    """Maximum number of loads for verification in a second, on all nodes together."""
     journal: JournalMode = JournalMode.NONE
     is_compressed: bool = False
     """Whether values are compressed with a dictionary if that saves enough."""

@@ -9,6 +9,7 @@ from cacheservice.node.collections.large import large_in
 from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_LOAD,
+    VERIFIES,
     CollectionRead,
     Get,
     GetOutcome,
@@ -32,6 +33,7 @@ from cacheservice.store import (
     VIEWED_BYTES,
     Entry,
     Packed,
+    created_at,
     is_collection,
     is_compressed,
     is_fresh_for_loads,
@@ -45,6 +47,7 @@ from cacheservice.store import (
     unpack,
     value_of,
     value_size,
+    version_of,
     versions_of,
 )
 
@@ -71,6 +74,8 @@ def get(shard: Shard, operation: Get) -> GetResult:
             result.load_failure = granted
         else:
             result.lease = granted
+    if operation.lease & VERIFIES and shard.verifier.is_on and result.lease is None:
+        result.lease = _lease_to_verify(shard, operation.key, packed, operation.lease, now)
     if shard.recent_traffic.sampled(1, now):
         saved_ms = 0 if packed is None or result.lease is not None else load_ms_of(packed)
         shard.recent_traffic.record((operation.key,), (result.outcome,), (saved_ms,), now)
@@ -99,7 +104,8 @@ def get_value(shard: Shard, key: str, lease: int, keep_compressed: bool) -> byte
     """Reads one key like `get_many` with `values_only`. If that says only "hit", returns just the value."""
     now = shard.clock.now_ms()
     packed = shard.store.get(key, now)
-    if packed is None or is_compressed(packed) or key in shard.hot.keys:
+    may_verify = lease & VERIFIES and shard.verifier.is_on and shard.namespaces.of(key).verify
+    if packed is None or may_verify or is_compressed(packed) or key in shard.hot.keys:
         return _columns(shard, [key], [packed], now, True, lease, keep_compressed)
     horizon = EARLIEST_LOADS * shard.max_early_refresh if lease else 0.0
     if not (is_plain(packed) or is_fresh_for_loads(packed, now, horizon)):
@@ -149,6 +155,11 @@ def _columns(
             reads.load_failures[row] = granted
         elif granted:
             reads.leases[row] = granted
+    if lease & VERIFIES and shard.verifier.is_on:
+        for row, key in enumerate(keys):
+            is_served = row not in reads.leases and found[row] is not _OMITTED
+            if is_served and (granted := _lease_to_verify(shard, key, found[row], lease, now)):
+                reads.leases[row] = granted
     if rows := shard.recent_traffic.sampled(len(keys), now):
         # A caller that gets a lease loads the value anyway, so its hit saves no time.
         saved_ms = [
@@ -215,8 +226,14 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
     key = operation.key
     now = shard.clock.now_ms()
     retry_ms = shard.namespaces.of(key).retry_ms
+    if operation.too_large:
+        shard.observer.refused(key)
     released = shard.leases.release(key, operation.lease_token, operation.error, retry_ms)
     packed = shard.store.peek(key, now)
+    if operation.verification is not None:
+        if shard.verifier.report(key, operation.lease_token, operation.verification, now) and packed:
+            return ReleaseResult(released, None, version_of(packed), now - created_at(packed))
+        return ReleaseResult(released)
     if packed is not None and is_collection(packed):
         packed = None
     outcome = outcome_of(packed, now)
@@ -276,6 +293,12 @@ def _lease(
         shard.leases.stats.early += isinstance(lease, Lease)
         return lease if isinstance(lease, Lease) else None
     return lease
+
+
+def _lease_to_verify(shard: Shard, key: str, packed: bytes | None, wanted: int, now: int) -> Lease | None:
+    if packed is None or outcome_of(packed, now) not in (GetOutcome.HIT, GetOutcome.ABSENT):
+        return None
+    return shard.verifier.lease_for(key, packed, wanted & SHORT_FIRST > 0, now)
 
 
 def _result(

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
 from cacheservice.clock import Clock, HybridLogicalClock
+from cacheservice.errors import EntryTooLarge
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections.backlog import Backlog
 from cacheservice.node.operations import Change, GetOutcome, NotStored
@@ -23,6 +24,7 @@ from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.shard.lazy_free import LazyFree
 from cacheservice.node.shard.leases import Leases, LoadLimits, version_in
 from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.observer import Deleter, HitVerifier, ShardObserver
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES
 from cacheservice.node.shard.settling import Settling
 from cacheservice.node.shard.source_versions import SourceVersions
@@ -87,6 +89,8 @@ class Shard:
         self.staging = Staging(store, clock)
         self.lazy_free = LazyFree(store)
         self.changes = ChangeFeed()
+        self.observer = ShardObserver()
+        self.verifier = HitVerifier()
         self.disk = Disk(node_id, namespaces, self.report_evictions)
         self.on_script_error: Callable[[list[bytes], str], None] | None = None
         """Gets each command that fails in or as a script, and its error, which the caller may never see."""
@@ -109,7 +113,7 @@ class Shard:
         lendable = MAX_LENT * sum([part.max_bytes for part in store.parts.values() if part.evicts])
         for part in strict:
             part.credit = int(lendable / len(strict))
-        self.load_limits = LoadLimits(namespaces)
+        self.load_limits = LoadLimits(namespaces, lambda policy: policy.max_loads_per_second)
         self.has_no_expiry_policy = namespaces.has_no_expiry_policy
         self.max_early_refresh = namespaces.max_early_refresh
         self.hot = HotKeyDetector(clock.now_ms(), lambda key: not namespaces.of(key).is_strict)
@@ -117,6 +121,12 @@ class Shard:
         self.recent_traffic = Traffic(
             namespaces.by_name, random, clock.now_ms(), self.hot, self._hourly_reads
         )
+
+    def observe(self, observer: ShardObserver) -> None:
+        """Sets the observer of removals and misses."""
+        self.observer = self.recent_traffic.observer = observer
+        for part in self.store.parts.values():
+            part.observer = observer
 
     def report_evictions(self, on_evict: Callable[[str], None]) -> None:
         """Sets `Store.on_evict` for the partitions that have keys with `journal = "write"`."""
@@ -153,11 +163,22 @@ class Shard:
         if packed is not None and self.range_tombstones.covers(key, packed):
             self.store.drop(key)
             self.part(key).stats.invalidated += 1
+            self.observer.invalidated(key, self._invalidating(key, packed))
             is_ramped = self.range_tombstones.moment_of(key, packed) is not None
             if is_ramped:  # No event for the whole pattern follows soon. See `discard` for the version.
                 self.changes.key_changed(key, version_of(packed) + 1)
             if not is_ramped or self.settling.window_end(key, tags_of(packed), now) is not None:
                 self.settling.changed(key)
+
+    def _invalidating(self, key: str, packed: bytes) -> list[RangeTombstone]:
+        """Returns the range tombstones of the sweep or ramp that is about to remove the entry."""
+        version = self.range_tombstones.above(key, tags_of(packed))
+        for tombstones in self.running_sweeps.values():
+            if tombstones[0].version == version:
+                return tombstones
+        return [
+            ramp.tombstone for ramp in self.range_tombstones.ramps if ramp.tombstone.version - 1 == version
+        ]
 
     def stored_bytes(self, key: str) -> int:
         """Returns the uncompressed size of the key's entry; 0 if there is none."""
@@ -186,6 +207,7 @@ class Shard:
         self.tombstones.forget(key)
         self.disk.discarded(key, version)
         if self.store.drop(key):
+            self.observer.dropped(key)
             # Near caches refuse entries below this version, so it must not exceed that of a successor.
             self.changes.key_changed(key, version + 1)
 
@@ -269,6 +291,8 @@ class Shard:
     def drop(self, key: str, version: int) -> bool:
         """Drops an entry that other nodes own, if it still has that version. Leaves no tombstone."""
         is_dropped = self._stored_version(key) == version and self.store.drop(key)
+        if is_dropped:
+            self.observer.dropped(key)
         self.outdate_on_disk(key)
         return is_dropped
 
@@ -299,7 +323,11 @@ class Shard:
         """
         compression = self.compression
         stored = compression.compress(key, packed, sent) if compression.is_on else packed
-        self.store.set(key, stored, cold)
+        try:
+            self.store.set(key, stored, cold)
+        except EntryTooLarge:
+            self.observer.refused(key)
+            raise
         if key in self.unconfirmed.by_key:
             self.unconfirmed.stored(key, len(packed))
         if self.settling.is_on:
@@ -317,9 +345,9 @@ class Shard:
         self.changes.key_changed(key, version)
         return packed if stored is packed else compression.attach_dictionary(stored)
 
-    def remove(self, key: str, version: int) -> None:
+    def remove(self, key: str, version: int, by: Deleter) -> None:
         """Deletes the key's entry, if any, and records a tombstone with `version`."""
-        self.store.delete(key)
+        self.observer.deleted(key, by, self.store.delete(key))
         self.tombstones.add(key, version)
         self.settling.changed(key)
         self.disk.removed(key, version)

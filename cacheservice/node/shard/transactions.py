@@ -27,6 +27,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.shard import collections, large, merging, room
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.open_keyspace import DropStale, OpenKeyspace
 from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
 from cacheservice.node.shard.shard import Shard
@@ -194,7 +195,7 @@ def _commit(
             delta = _delta(shard, key, staged[key], entries[key], now) if is_alone else None
             changes.append(Change(key, version, shard.put(key, version, entries[key]), delta=delta))
         elif key in staged:
-            shard.remove(key, version)
+            shard.remove(key, version, Deleter.CLIENT)
             changes.append(Change(key, version, None))
         else:
             shard.block_restore(key)

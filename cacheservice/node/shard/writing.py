@@ -50,6 +50,7 @@ from cacheservice.node.shard import collections, expiry, merging, reading, room,
 from cacheservice.node.shard.columns import Errors, Row
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.leases import version_in
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.response_size import check_recorded
 from cacheservice.node.shard.shard import Shard, is_present
 from cacheservice.node.shard.stats.traffic import WRITE
@@ -257,7 +258,7 @@ def _delete(shard: Shard, operation: Delete, now: int) -> tuple[DeleteResult, Ch
     if operation.if_version and stored != operation.if_version:
         return DeleteResult(DeleteOutcome.CONFLICT, stored), None
     version = shard.version_clock.next()
-    shard.remove(operation.key, version)
+    shard.remove(operation.key, version, Deleter.CLIENT)
     return DeleteResult(outcome, version), Change(operation.key, version, None)
 
 

@@ -17,6 +17,7 @@ from cacheservice.errors import (
     Unavailable,
     format_key,
 )
+from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.node import operations as ops
 from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.operations import Operation
@@ -190,6 +191,10 @@ class Access:
     def is_node(self, names: tuple[str, ...], node_id: str | None = None) -> bool:
         """Whether a certificate with these names belongs to a node, and to `node_id` if given."""
         return self._file is None or self._file.rules.is_node(names, node_id)
+
+    def is_follower(self, name: str) -> bool:
+        """Whether a caller with this `Caller.name` is `cacheservice follow`."""
+        return name == FOLLOWER_NAMESPACE if self._file is None else name in self._file.rules.followers
 
     def check_sender(self, call: Identity, node_id: str) -> None:
         """Raises PermissionDenied unless the calling node has a certificate for the id that it claims."""

@@ -24,6 +24,7 @@ from pydantic import (
 )
 
 from cacheservice.errors import PermissionDenied, format_key
+from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.budgets import Accounts
 from cacheservice.node.shard.quotas import Quota
@@ -199,6 +200,12 @@ class Rules:
             if each.max_memory
         ]
         self.accounts = _accounts(contents.applications)
+        self.followers = {
+            name
+            for name, each in contents.applications.items()
+            if any(prefix.startswith(FOLLOWER_NAMESPACE) for prefix in each.write)
+        }
+        """The applications that have the rights of `cacheservice follow`."""
         self.names = [name for name, _ in contents.identities()]
         """The names of all operators, applications and regions."""
         self._by_token: dict[str, Principal] = {}

@@ -154,7 +154,11 @@ def reads(result: Reads, *, is_whole: bool = True) -> pb.ExchangeResponse:
         columns.from_replica.extend(result.from_replica)
     for row, lease in result.leases.items():
         columns.leases.add(
-            index=row, token=lease.token, lease_ms=lease.lease_ms, recently_changed=lease.recently_changed
+            index=row,
+            token=lease.token,
+            lease_ms=lease.lease_ms,
+            recently_changed=lease.recently_changed,
+            verify=lease.verify,
         )
     for row, failure in result.load_failures.items():
         columns.load_failures.add(index=row, failure=encode.load_failure(failure))
@@ -288,7 +292,7 @@ def _refused(
         try:
             decode.key_(key)
             if bounds is not None:
-                decode.check_value(values[row], bounds)
+                decode.check_value(key, values[row], bounds)
             for field, column in (("ttl_ms", ttl_ms), ("stale_ms", stale_ms)):
                 if column and column[row % len(column)] > _MAX_TTL_MS:
                     got = str(column[row % len(column)])

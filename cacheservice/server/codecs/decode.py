@@ -26,6 +26,7 @@ from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_COPY,
     TO_LOAD,
+    VERIFIES,
     Delete,
     Get,
     Increment,
@@ -38,6 +39,7 @@ from cacheservice.node.operations import (
     Touch,
     Upload,
     Value,
+    Verification,
     Write,
     WriteCollection,
 )
@@ -75,6 +77,8 @@ class Bounds:
     replication_factor: int
     """The replication factor in effect, which depends on the members of the ring."""
     allows_scripts: bool = False
+    on_too_large: Callable[[str], None] | None = None
+    """Gets the key of each value that exceeds `max_value_bytes`."""
 
 
 def get(request: pb.GetRequest) -> Get:
@@ -88,7 +92,8 @@ def wanted_lease(request: pb.GetRequest | pb.BatchGetRequest | pb.GetColumns) ->
     if not request.HasField("lease"):
         return 0
     options = request.lease
-    return (TO_COPY if options.spares_origin else TO_LOAD) | (SHORT_FIRST if options.short_first else 0)
+    kind = TO_COPY if options.spares_origin else TO_LOAD | (VERIFIES if options.verifies else 0)
+    return kind | (SHORT_FIRST if options.short_first else 0)
 
 
 def lease_wait_ms(request: pb.GetRequest | pb.BatchGetRequest | pb.GetColumns) -> int:
@@ -113,7 +118,7 @@ def set_(request: pb.SetRequest | ViewedMessage, bounds: Bounds) -> Set:
     value: Value = request.value  # Each access makes a copy, unless it is a view.
     upload = _upload(request, bytes(value)) if request.HasField("upload") else None
     if upload is None:
-        check_value(value, bounds)
+        check_value(key, value, bounds)
     condition: str = request.WhichOneof("condition") or ""
     min_replicas, absent, collection = request.min_replicas, request.absent, request.collection
     if condition == "if_version":
@@ -212,11 +217,14 @@ def renew(request: pb.HeldLease) -> Renew:
 
 
 def release(request: pb.ReleaseLeaseRequest) -> Release:
-    key, token = key_(request.key), _required_token(request.lease_token)
+    key, too_large = key_(request.key), request.too_large
+    token = token_(request.lease_token) if too_large else _required_token(request.lease_token)
     if len(request.error.encode()) > MAX_ERROR_BYTES:
         bound = f"at most {MAX_ERROR_BYTES} bytes of UTF-8"
         raise InvalidArgument.of("error", bound, f"{len(request.error.encode())} bytes")
-    return Release(key, token, request.error)
+    sent = request.verification
+    verification = Verification(sent.differs, sent.digest) if request.HasField("verification") else None
+    return Release(key, token, request.error, verification, too_large)
 
 
 def delete(request: pb.DeleteRequest) -> Delete:
@@ -319,7 +327,7 @@ def replica(entry: peer_pb2.ReplicaEntry, bounds: Bounds) -> None:
         return
     is_collection = entry.HasField("collection")
     sent = entry.collection if is_collection else entry
-    check_value(memoryview(sent.value)[MAX_IDS_BYTES:] if is_collection else sent.value, bounds)
+    check_value(entry.key, memoryview(sent.value)[MAX_IDS_BYTES:] if is_collection else sent.value, bounds)
     _replica_version(sent.version)
     if entry.source_version >= sent.version:
         raise InvalidArgument.of(
@@ -372,9 +380,11 @@ def key_(key: str, field: str = "key") -> str:
     return key
 
 
-def check_value(value: Value, bounds: Bounds) -> None:
+def check_value(key: str, value: Value, bounds: Bounds) -> None:
     """Rejects a value that is too large."""
     if len(value) > bounds.max_value_bytes:
+        if bounds.on_too_large is not None:
+            bounds.on_too_large(key)
         bound = f"at most {bounds.max_value_bytes} bytes (max_value_bytes of the nodes)"
         raise InvalidArgument.of("value", bound, f"{len(value)}")
 

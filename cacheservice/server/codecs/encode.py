@@ -89,6 +89,7 @@ def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = Tru
         response.lease_token = result.lease.token
         response.lease_ms = result.lease.lease_ms
         response.recently_changed = result.lease.recently_changed
+        response.verify = result.lease.verify
     if result.load_failure is not None:
         response.load_failure.CopyFrom(load_failure(result.load_failure))
 
@@ -103,6 +104,8 @@ def release(result: ReleaseResult, ring_epoch: int = 0) -> pb.ReleaseLeaseRespon
     return pb.ReleaseLeaseResponse(
         outcome=pb.RELEASE_LEASE_OUTCOME_RELEASED if result.released else pb.RELEASE_LEASE_OUTCOME_UNKNOWN,
         fallback=get(result.fallback) if result.fallback else None,
+        stale_version=result.stale_version,
+        stale_age_seconds=result.stale_age_ms / 1_000,
         ring_epoch=ring_epoch,
     )
 

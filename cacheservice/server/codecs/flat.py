@@ -9,6 +9,7 @@ from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_LOAD,
+    VERIFIES,
     CollectionRead,
     CollectionWritten,
     Delete,
@@ -46,7 +47,7 @@ _NOT_STORED: Final = 2
 
 def wanted_lease(request: FlatRequest) -> int:
     """Returns the `Get.lease` of a read."""
-    return TO_LOAD | SHORT_FIRST if request.kind == flat.GET_OR_LEASE else 0
+    return TO_LOAD | SHORT_FIRST | VERIFIES if request.kind == flat.GET_OR_LEASE else 0
 
 
 def row(request: FlatRequest, bounds: Bounds) -> Row:
@@ -60,9 +61,9 @@ def forwarded_row(request: FlatPeerRequest, bounds: Bounds) -> Row:
 
 
 def _row(key: str, value: bytes, ttl_ms: int, stale_ms: int, bounds: Bounds) -> Row:
-    decode.check_value(value, bounds)
+    decode.check_value(decode.key_(key), value, bounds)
     ttl_ms = _within("ttl_ms", ttl_ms, 0, _MAX_TTL_MS)
-    return decode.key_(key), value, ttl_ms, _within("stale_ms", stale_ms, 0, _MAX_TTL_MS)
+    return key, value, ttl_ms, _within("stale_ms", stale_ms, 0, _MAX_TTL_MS)
 
 
 def operation(request: FlatRequest, bounds: Bounds) -> Operation:

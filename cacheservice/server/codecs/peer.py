@@ -11,6 +11,7 @@ from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_COPY,
+    VERIFIES,
     Delete,
     DeleteOutcome,
     DeleteResult,
@@ -83,6 +84,8 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                     get.lease.spares_origin = True
                 if operation.lease & SHORT_FIRST:
                     get.lease.short_first = True
+                if operation.lease & VERIFIES:
+                    get.lease.verifies = True
         case Set():
             request = cache_pb2.SetRequest(
                 key=operation.key,
@@ -124,10 +127,14 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                     key=key, limit=limit, period_seconds=period_ms / 1_000, burst=burst, cost=cost
                 )
             )
-        case Release(key, lease_token, error):
-            message.release.CopyFrom(
-                cache_pb2.ReleaseLeaseRequest(key=key, lease_token=lease_token, error=error)
-            )
+        case Release(key, lease_token, error, verification, too_large):
+            release = message.release
+            release.key, release.lease_token, release.error = key, lease_token, error
+            release.too_large = too_large
+            if verification is not None:
+                release.verification.SetInParent()
+                release.verification.differs = verification.differs
+                release.verification.digest = verification.digest
         case Renew(key, lease_token):
             message.renew.CopyFrom(cache_pb2.HeldLease(key=key, lease_token=lease_token))
         case ReadCollection() | WriteCollection():
@@ -196,7 +203,12 @@ def result_from_proto(result: peer_pb2.OperationResult) -> Result:
         case "release":
             released = result.release.outcome == cache_pb2.RELEASE_LEASE_OUTCOME_RELEASED
             has_fallback = result.release.HasField("fallback")
-            return ReleaseResult(released, _get_from_proto(result.release.fallback) if has_fallback else None)
+            return ReleaseResult(
+                released,
+                _get_from_proto(result.release.fallback) if has_fallback else None,
+                result.release.stale_version,
+                round(result.release.stale_age_seconds * 1_000),
+            )
         case "renewed":
             return RenewResult(result.renewed)
         case "collection":
@@ -218,7 +230,7 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
         get.served_by,
         get.hops,
         get.from_replica,
-        Lease(get.lease_token, get.lease_ms, get.recently_changed) if get.lease_token else None,
+        Lease(get.lease_token, get.lease_ms, get.recently_changed, get.verify) if get.lease_token else None,
         None if failure is None else LoadFailure(failure.error, failure.retry_after_ms, failure.may_wait),
         get.hot_ms,
         get.held_bytes,

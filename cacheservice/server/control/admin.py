@@ -17,9 +17,9 @@ from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import decode
+from cacheservice.server.codecs import stats as stats_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Gateway, resolve
-from cacheservice.store import FACTORS, Store
 from cacheservice.v1 import admin_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -116,8 +116,8 @@ class AdminServicer:
             loads_delayed=leases.delayed,
             let_go=self._node.handoff.dropped_unowned,
             left_to_hand_off=self._node.left_behind(),
-            parts=[_part(namespace, store) for namespace, store in parts.items()],
-            namespaces=_namespaces(usage, self._node.shard.traffic()),
+            parts=[stats_codec.store_part(namespace, store) for namespace, store in parts.items()],
+            namespaces=_namespaces(usage, self._node),
             callers=[
                 pb.CallerUsage(
                     caller=name,
@@ -222,11 +222,9 @@ class AdminServicer:
         return response
 
 
-def _namespaces(
-    usage: Mapping[str, NamespaceSize], traffic: Mapping[str, TrafficCounters]
-) -> list[pb.NamespaceUsage]:
+def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:
     """Joins the sizes of namespaces with their read counters. A namespace may have only one of the two."""
-    rows = []
+    rows, traffic = [], node.shard.traffic()
     for name in dict.fromkeys((*usage, *(name for name, counters in traffic.items() if any(counters.reads)))):
         entries, size, saved = usage.get(name, (0, 0, 0))
         counters = traffic.get(name) or TrafficCounters()
@@ -241,30 +239,8 @@ def _namespaces(
                 saved_seconds=counters.saved_ms / 1_000,
             )
         )
+        if misses := node.misses.by_namespace.get(name):
+            stats_codec.fill_misses(rows[-1], misses)
+        if verified := node.verifier.by_namespace.get(name):
+            stats_codec.fill_verified(rows[-1], verified, node.now_ms())
     return rows
-
-
-def _part(namespace: str, store: Store) -> pb.StorePart:
-    stats = store.stats
-    hit_ratio = stats.hits / stats.reads if stats.reads else 0.0
-    return pb.StorePart(
-        namespace=namespace,
-        policy=store.policy,
-        entries=len(store),
-        bytes=store.bytes,
-        max_bytes=store.max_bytes,
-        limit_bytes=store.limit,
-        hits=stats.hits,
-        misses=stats.misses,
-        sets=stats.sets,
-        deletes=stats.deletes,
-        evictions=stats.evictions,
-        expired_on_access=stats.expired_on_access,
-        expired_unseen=stats.expired_unseen,
-        invalidated=stats.invalidated,
-        estimates=[
-            pb.MemoryEstimate(factor=factor, hit_ratio=store.curve.estimate(factor, hit_ratio))
-            for factor in FACTORS
-            if factor != 1 and stats.reads
-        ],
-    )

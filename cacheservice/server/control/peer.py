@@ -10,6 +10,7 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.server import (
     Context,
     MaybePending,
@@ -138,6 +139,7 @@ class PeerServicer:
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         decode.batch_size("range_tombstones", request.invalidate.range_tombstones)
         tombstones = list(map(peer_codec.range_tombstone_from_proto, request.invalidate.range_tombstones))
+        CALLER.set(request.invalidate.caller)
         applied = await self._node.invalidations.apply(tombstones)
         return _Response(invalidate=peer_pb2.InvalidateResponse(**applied._asdict()))
 

@@ -15,6 +15,7 @@ from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 from cacheservice.node.pubsub.transport import Interest
 from cacheservice.node.region_messages import Request, Response
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import Applied, RangeTombstone
 from cacheservice.server.codecs import configuration, replication
 from cacheservice.server.codecs import peer as peer_codec
@@ -191,7 +192,7 @@ class GrpcTransport:
         self, node_id: str, range_tombstones: Sequence[RangeTombstone], *, timeout_ms: int
     ) -> Applied:
         invalidate = peer_pb2.InvalidateRequest(
-            range_tombstones=map(peer_codec.range_tombstone_to_proto, range_tombstones)
+            range_tombstones=map(peer_codec.range_tombstone_to_proto, range_tombstones), caller=CALLER.get()
         )
         applied = (await self._ask(node_id, "invalidate", invalidate, timeout_ms)).invalidate
         return Applied(applied.removed, applied.disk_error, applied.is_unsaved)

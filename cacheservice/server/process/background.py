@@ -42,6 +42,7 @@ async def maintain_store(shard: Shard, clock: Clock) -> None:
         more |= shard.lazy_free.maintain(clock.now_ms())
         shard.completions.expire(clock.now_ms())
         shard.compression.maintain()
+        shard.verifier.maintain(clock.now_ms())
         await asyncio.sleep(0 if more else _IDLE_SECONDS)
 
 

@@ -12,6 +12,8 @@ from typing import Any, Final
 from google.protobuf.json_format import MessageToDict
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.explain.advice import advise
+from cacheservice.explain.namespaces import CAUSES, merge_namespaces
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.rpc.channel import CallFailed
@@ -74,14 +76,19 @@ class ClusterReport:
     async def _query_members(self) -> bytes:
         shares = self._node.peers.view.ring.shares()
         members = sorted(self._gossip.members, key=lambda member: member.node_id)
+        stats: list[admin_pb2.StatsResponse] = []
         status, reports = await asyncio.gather(
-            self._status(members), asyncio.gather(*(self._member_report(each, shares) for each in members))
+            self._status(members),
+            asyncio.gather(*(self._member_report(each, shares, stats) for each in members)),
         )
         report = {
             "cluster_id": self._cluster_id,
             "shows_keys": self._shows_keys,
             "status": status,
             "members": reports,
+            "causes": CAUSES,
+            "advice": [each.text for each in advise(stats)],
+            "staleness": _staleness(stats),
         }
         if self._shows_keys:
             report["big_keys"] = self._big_keys
@@ -107,7 +114,10 @@ class ClusterReport:
             return status
         return None
 
-    async def _member_report(self, member: Member, shares: Mapping[str, float]) -> dict[str, Any]:
+    async def _member_report(
+        self, member: Member, shares: Mapping[str, float], stats: list[admin_pb2.StatsResponse]
+    ) -> dict[str, Any]:
+        """Also appends the member's statistics to `stats`."""
         report: dict[str, Any] = {
             "node_id": member.node_id,
             "state": member.label,
@@ -118,7 +128,8 @@ class ClusterReport:
             return report
         admin = admin_of(self._channels, member)
         try:
-            report["stats"] = _as_dict(await admin.Stats(admin_pb2.StatsRequest(), timeout=self._timeout))
+            stats.append(await admin.Stats(admin_pb2.StatsRequest(), timeout=self._timeout))
+            report["stats"] = _as_dict(stats[-1])
             if self._shows_keys:
                 request = admin_pb2.HotKeysRequest(limit=MAX_KEYS)
                 report["hot_keys"] = _as_dict(await admin.HotKeys(request, timeout=self._timeout)).get(
@@ -148,6 +159,19 @@ class ClusterReport:
             )
         except (CallFailed, CacheServiceError):
             return []
+
+
+def _staleness(stats: list[admin_pb2.StatsResponse]) -> list[dict[str, Any]]:
+    namespaces = merge_namespaces(usage for node in stats for usage in node.namespaces)
+    return [
+        {
+            "namespace": each.name,
+            "text": each.describe_staleness(),
+            "stale_seconds_ago": each.stale_seconds_ago if each.verified["stale"] else None,
+        }
+        for each in sorted(namespaces, key=lambda each: (-each.verified["stale"], each.name))
+        if each.verified
+    ]
 
 
 def _as_dict(message: Any) -> dict[str, Any]:

@@ -12,11 +12,13 @@ from opentelemetry.sdk.metrics.export import Metric
 
 from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.cluster.availability import Availability, Cause, Served
+from cacheservice.node.misses.removals import MissCause
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, NamespaceSize
+from cacheservice.node.verification.verifier import Verdict
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
@@ -123,6 +125,7 @@ class NodeMetrics:
             self._searching = asyncio.create_task(self._find_largest_values())
         series = Series(self._started, time.time_ns())
         self._traffic(series, self._usage)
+        self._explanations(series)
         self._callers(series)
         self._store(series)
         self._loads(series)
@@ -213,6 +216,29 @@ class NodeMetrics:
             "By",
             "Uncompressed size of the namespace's largest value.",
             by(NAMESPACE, self._largest),
+        )
+
+    def _explanations(self, series: Series) -> None:
+        series.counter(
+            "cacheservice.misses",
+            "{read}",
+            "Misses of entries that this node owns, by cause.",
+            {
+                ((NAMESPACE, name), ("cacheservice.cause", cause.name.lower())): counts.by_cause[cause]
+                for name, counts in self._node.misses.by_namespace.items()
+                for cause in MissCause
+                if counts.by_cause[cause]
+            },
+        )
+        series.counter(
+            "cacheservice.verified_hits",
+            "{read}",
+            "Hits that were compared with a new load, by verdict.",
+            {
+                ((NAMESPACE, name), ("cacheservice.verdict", verdict.name.lower())): hits.by_verdict[verdict]
+                for name, hits in self._node.verifier.by_namespace.items()
+                for verdict in Verdict
+            },
         )
 
     def _callers(self, series: Series) -> None:

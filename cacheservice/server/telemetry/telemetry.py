@@ -10,13 +10,17 @@ from typing import Any
 from opentelemetry.sdk.metrics.export import Metric
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
+from cacheservice.errors import NotReady, PermissionDenied
+from cacheservice.explain.key import describe_key
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.rpc.server import MaybePending, Method
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
+from cacheservice.server.codecs.decode import key_
 from cacheservice.server.config import Settings
+from cacheservice.server.explain import Explainer
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers
@@ -60,6 +64,7 @@ class NodeTelemetry:
         self._metrics: NodeMetrics | None = None
         self._push: MetricsPusher | None = None
         self._report: ClusterReport | None = None
+        self._explainer: Explainer | None = None
 
     def observed(self, path: str, method: Method) -> Method:
         """Adds the slow call log, spans and metrics to a unary method. Returns streaming methods
@@ -96,6 +101,7 @@ class NodeTelemetry:
         topics: Topics,
         links: RegionLinks,
         status: NodeStatus,
+        explainer: Explainer,
     ) -> None:
         """Starts collecting metrics from the given components, and pushing them if configured."""
         if not self._is_enabled:
@@ -118,6 +124,7 @@ class NodeTelemetry:
             status.current,
         )
         self._report = ClusterReport(self._settings, node, gossip, channels, status.response)
+        self._explainer = explainer
         self._delay.start()
         if self._exporter is not None:
             self._push = MetricsPusher(self._exporter, self._metrics.collect, self.resource)
@@ -138,6 +145,15 @@ class NodeTelemetry:
     async def cluster_report(self) -> bytes:
         """Returns the state and statistics of all members as JSON, for the status page."""
         return await self._report.report() if self._report else b"{}"
+
+    async def why(self, key: str) -> dict[str, str]:
+        """Returns the lines of `cacheservice why`, for the status page. Raises CacheServiceError."""
+        if self._settings.http_keys != "shown":
+            raise PermissionDenied('keys are hidden on this port, unless http_keys is "shown"')
+        if self._explainer is None:
+            raise NotReady("this node is starting")
+        timeout_ms = round(self._settings.default_timeout_seconds * 1_000)
+        return describe_key(await self._explainer.explain(key_(key), timeout_ms))
 
 
 def _resource_of(settings: Settings) -> Resource:

@@ -50,6 +50,10 @@ class Plan:
     get_or_load: bool = False
     load_seconds: float = 0.0
     """Time that the loader of `get_or_load` waits, like a query to a database."""
+    updates: float = 0.0
+    """Share of the calls of `get_or_load` before which their row changes in that database."""
+    invalidates: bool = True
+    """Whether the key of such a row is deleted, as it should be."""
     fill: bool = True
     seed: int = 1
     prefix: str = "bench:"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -97,6 +98,8 @@ class _Worker:
                     _max_value_bytes(self._share),
                     get_or_load=self._plan.get_or_load,
                     load_seconds=self._plan.load_seconds,
+                    updates=self._plan.updates,
+                    invalidates=self._plan.invalidates,
                 )
                 await self._send(await self._fill(runner) if self._plan.fill else Ready(0, ""))
                 await self._go.wait()
@@ -248,12 +251,19 @@ class RequestRunner:
         *,
         get_or_load: bool = False,
         load_seconds: float = 0.0,
+        updates: float = 0.0,
+        invalidates: bool = True,
     ) -> None:
         self.interval = Interval()
         self._client = client
         self._clock = clock
         self._is_plain = not get_or_load
         self._load_seconds = load_seconds
+        self._updates = updates
+        self._invalidates = invalidates
+        self._random = Random(0)
+        self._revisions = Counter[str]()
+        """How often each row of the simulated database has changed."""
         # Random content, so that compression cannot make it smaller.
         self._content = Random(0).randbytes(max_bytes)
 
@@ -303,13 +313,17 @@ class RequestRunner:
 
     async def _load(self, keys: list[str], size: int, ttl: float) -> int:
         loaded: set[str] = set()
+        if self._updates and self._random.random() < self._updates:
+            self._revisions.update(keys)
+            if self._invalidates:
+                await self._client.delete_many(keys)
 
         async def load(missing: list[str]) -> Mapping[str, bytes]:
             loaded.update(missing)
             self.interval.loads += 1
             if self._load_seconds:
                 await asyncio.sleep(self._load_seconds)
-            return dict.fromkeys(missing, self._content[:size])
+            return {key: (b"%d" % self._revisions[key] + self._content[:size])[:size] for key in missing}
 
         async def load_one(key: str) -> bytes:
             return (await load([key]))[key]

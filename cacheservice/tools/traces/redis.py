@@ -13,11 +13,15 @@ from cacheservice.tools.traces.request import (
     LogFormat,
     MalformedRecord,
     Request,
-    all_lines_match,
     by_lines,
+    lines_of,
 )
 
-_LINE = re.compile(r'OK$|\d+\.\d{6} \[\d+ [^"]+\] "')
+_COMMAND = re.compile(r'\d+\.\d{6} \[\d+ [^"]+\] "')
+_REMARK = re.compile(
+    r"OK$|$|Warning: |Error: |nohup: |Script (started|done) |\^C|\(error\) |Could not connect "
+)
+"""Lines of redis-cli itself, and of the programs that people record it with."""
 _ARGUMENT = re.compile(r'"((?:[^"\\]+|\\.)*)"')
 _SIZES = 1 << 22
 _POSITIVE = re.compile(r"[1-9][0-9]{0,18}")
@@ -78,6 +82,12 @@ class _Sizes:
         return size
 
 
+def _matches(head: bytes) -> bool:
+    lines = lines_of(head)
+    commands = [line for line in lines if not _REMARK.match(line)]
+    return all(map(_COMMAND.match, commands)) if commands else "OK" in lines
+
+
 def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
     sizes = _Sizes()
     first_database = None
@@ -87,7 +97,7 @@ def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
         time, _, rest = line.partition(" ")
         client, found, command = rest.rstrip("\n").partition('] "')
         if not (found and command.endswith('"')):
-            if line == "OK\n":
+            if _REMARK.match(line):
                 continue
             raise MalformedRecord(line)
         # Splitting is faster than the regex, but wrong if an argument has an escaped quote before a space.
@@ -205,6 +215,6 @@ REDIS = LogFormat(
     "redis",
     "redis-cli MONITOR, for Redis and Valkey",
     'time [database client] "command" "key"...',
-    all_lines_match(_LINE),
+    _matches,
     by_lines(_requests),
 )

@@ -479,7 +479,7 @@ const (
 	FlatKind_FLAT_KIND_GET FlatKind = 1
 	// As GET, with READ_PREFERENCE_NEAREST.
 	FlatKind_FLAT_KIND_GET_NEAREST FlatKind = 2
-	// As GET, and asks for the lease with `short_first`.
+	// As GET, and asks for the lease with `short_first` and `verifies`.
 	FlatKind_FLAT_KIND_GET_OR_LEASE FlatKind = 3
 	// Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas.
 	FlatKind_FLAT_KIND_SET FlatKind = 4
@@ -586,7 +586,10 @@ type LeaseOptions struct {
 	// True: the lease lasts at most 1,000 milliseconds until its first renewal, so that others do not wait long if the
 	// response is lost. Renew it 250 and 500 milliseconds after the response. Ignored if the key's previous lease has
 	// expired within the last lease_ms: its holder may still be loading, and the next one may be unable to renew too.
-	ShortFirst    bool `protobuf:"varint,3,opt,name=short_first,json=shortFirst,proto3" json:"short_first,omitempty"`
+	ShortFirst bool `protobuf:"varint,3,opt,name=short_first,json=shortFirst,proto3" json:"short_first,omitempty"`
+	// True: the caller verifies hits. In a namespace with the setting verify, a HIT or ABSENT may then come with a lease
+	// and `verify`.
+	Verifies      bool `protobuf:"varint,4,opt,name=verifies,proto3" json:"verifies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -638,6 +641,13 @@ func (x *LeaseOptions) GetSparesOrigin() bool {
 func (x *LeaseOptions) GetShortFirst() bool {
 	if x != nil {
 		return x.ShortFirst
+	}
+	return false
+}
+
+func (x *LeaseOptions) GetVerifies() bool {
+	if x != nil {
+		return x.Verifies
 	}
 	return false
 }
@@ -807,6 +817,9 @@ type GetResponse struct {
 	// With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a
 	// database replica may still have the old value. The loaded value is cached only until that time ends.
 	RecentlyChanged bool `protobuf:"varint,14,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
+	// With a lease_token: load the value, but do not Set it. Compare it with this one, and call ReleaseLease with
+	// `verification`. Use this response's value, unless ReleaseLease says that it is stale.
+	Verify bool `protobuf:"varint,16,opt,name=verify,proto3" json:"verify,omitempty"`
 	// Only for reads that requested the lease. Set during the retry delay after a failed load, and for callers that
 	// waited for that load. Also set when max_loads_per_second delays the load; on a MISS, the caller then waits as
 	// for another caller's load.
@@ -912,6 +925,13 @@ func (x *GetResponse) GetLeaseMs() uint32 {
 func (x *GetResponse) GetRecentlyChanged() bool {
 	if x != nil {
 		return x.RecentlyChanged
+	}
+	return false
+}
+
+func (x *GetResponse) GetVerify() bool {
+	if x != nil {
+		return x.Verify
 	}
 	return false
 }
@@ -1380,7 +1400,12 @@ type ReleaseLeaseRequest struct {
 	// Not empty: the load failed with this error, 1 to 1,024 bytes, which waiting callers receive. After two failures
 	// in a row, no lease is granted for the namespace's retry_seconds. Empty: the load was abandoned, and the next
 	// caller gets the lease.
-	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	// Under a lease with `verify`: what the load has found.
+	Verification *Verification `protobuf:"bytes,4,opt,name=verification,proto3" json:"verification,omitempty"`
+	// True: the value could not be stored, because it is too large. Only for the causes of misses; lease_token may be
+	// empty then.
+	TooLarge      bool `protobuf:"varint,5,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1436,6 +1461,75 @@ func (x *ReleaseLeaseRequest) GetError() string {
 	return ""
 }
 
+func (x *ReleaseLeaseRequest) GetVerification() *Verification {
+	if x != nil {
+		return x.Verification
+	}
+	return nil
+}
+
+func (x *ReleaseLeaseRequest) GetTooLarge() bool {
+	if x != nil {
+		return x.TooLarge
+	}
+	return false
+}
+
+// The comparison of a cached value with the one that its origin has now.
+type Verification struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// True: they differ, also when they are decoded; or only one of them is absent.
+	Differs bool `protobuf:"varint,1,opt,name=differs,proto3" json:"differs,omitempty"`
+	// If they differ: XXH3-64 (seed 0) of the loaded value as it would be stored; 0 if the origin has none.
+	Digest        uint64 `protobuf:"fixed64,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Verification) Reset() {
+	*x = Verification{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Verification) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Verification) ProtoMessage() {}
+
+func (x *Verification) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Verification.ProtoReflect.Descriptor instead.
+func (*Verification) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Verification) GetDiffers() bool {
+	if x != nil {
+		return x.Differs
+	}
+	return false
+}
+
+func (x *Verification) GetDigest() uint64 {
+	if x != nil {
+		return x.Digest
+	}
+	return 0
+}
+
 // The response to a ReleaseLease.
 type ReleaseLeaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1444,6 +1538,11 @@ type ReleaseLeaseResponse struct {
 	// An entry to use instead: after a failed load, a STALE one within its stale_seconds or stale_if_error_seconds;
 	// or one that was written meanwhile.
 	Fallback *GetResponse `protobuf:"bytes,2,opt,name=fallback,proto3" json:"fallback,omitempty"`
+	// Not 0: the verification has shown that the entry with this version is stale. Delete it with if_version, and use
+	// the loaded value.
+	StaleVersion uint64 `protobuf:"varint,3,opt,name=stale_version,json=staleVersion,proto3" json:"stale_version,omitempty"`
+	// With stale_version: seconds since that entry was written.
+	StaleAgeSeconds float64 `protobuf:"fixed64,4,opt,name=stale_age_seconds,json=staleAgeSeconds,proto3" json:"stale_age_seconds,omitempty"`
 	// The called node's ring epoch.
 	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1452,7 +1551,7 @@ type ReleaseLeaseResponse struct {
 
 func (x *ReleaseLeaseResponse) Reset() {
 	*x = ReleaseLeaseResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1464,7 +1563,7 @@ func (x *ReleaseLeaseResponse) String() string {
 func (*ReleaseLeaseResponse) ProtoMessage() {}
 
 func (x *ReleaseLeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1477,7 +1576,7 @@ func (x *ReleaseLeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseLeaseResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReleaseLeaseResponse) GetOutcome() ReleaseLeaseOutcome {
@@ -1492,6 +1591,20 @@ func (x *ReleaseLeaseResponse) GetFallback() *GetResponse {
 		return x.Fallback
 	}
 	return nil
+}
+
+func (x *ReleaseLeaseResponse) GetStaleVersion() uint64 {
+	if x != nil {
+		return x.StaleVersion
+	}
+	return 0
+}
+
+func (x *ReleaseLeaseResponse) GetStaleAgeSeconds() float64 {
+	if x != nil {
+		return x.StaleAgeSeconds
+	}
+	return 0
 }
 
 func (x *ReleaseLeaseResponse) GetRingEpoch() uint64 {
@@ -1514,7 +1627,7 @@ type HeldLease struct {
 
 func (x *HeldLease) Reset() {
 	*x = HeldLease{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1526,7 +1639,7 @@ func (x *HeldLease) String() string {
 func (*HeldLease) ProtoMessage() {}
 
 func (x *HeldLease) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1539,7 +1652,7 @@ func (x *HeldLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldLease.ProtoReflect.Descriptor instead.
 func (*HeldLease) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *HeldLease) GetKey() string {
@@ -1567,7 +1680,7 @@ type RenewLeasesRequest struct {
 
 func (x *RenewLeasesRequest) Reset() {
 	*x = RenewLeasesRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1579,7 +1692,7 @@ func (x *RenewLeasesRequest) String() string {
 func (*RenewLeasesRequest) ProtoMessage() {}
 
 func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1592,7 +1705,7 @@ func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLeasesRequest.ProtoReflect.Descriptor instead.
 func (*RenewLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{10}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RenewLeasesRequest) GetLeases() []*HeldLease {
@@ -1615,7 +1728,7 @@ type RenewLeasesResponse struct {
 
 func (x *RenewLeasesResponse) Reset() {
 	*x = RenewLeasesResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1627,7 +1740,7 @@ func (x *RenewLeasesResponse) String() string {
 func (*RenewLeasesResponse) ProtoMessage() {}
 
 func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1640,7 +1753,7 @@ func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLeasesResponse.ProtoReflect.Descriptor instead.
 func (*RenewLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{11}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RenewLeasesResponse) GetRenewed() []bool {
@@ -1672,7 +1785,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1684,7 +1797,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1697,7 +1810,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{12}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeleteRequest) GetKey() string {
@@ -1737,7 +1850,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1749,7 +1862,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1762,7 +1875,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{13}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteResponse) GetOutcome() DeleteOutcome {
@@ -1801,7 +1914,7 @@ type TouchRequest struct {
 
 func (x *TouchRequest) Reset() {
 	*x = TouchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1813,7 +1926,7 @@ func (x *TouchRequest) String() string {
 func (*TouchRequest) ProtoMessage() {}
 
 func (x *TouchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1826,7 +1939,7 @@ func (x *TouchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TouchRequest.ProtoReflect.Descriptor instead.
 func (*TouchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{14}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *TouchRequest) GetKey() string {
@@ -1865,7 +1978,7 @@ type TouchResponse struct {
 
 func (x *TouchResponse) Reset() {
 	*x = TouchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +1990,7 @@ func (x *TouchResponse) String() string {
 func (*TouchResponse) ProtoMessage() {}
 
 func (x *TouchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +2003,7 @@ func (x *TouchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TouchResponse.ProtoReflect.Descriptor instead.
 func (*TouchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{15}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TouchResponse) GetOutcome() TouchOutcome {
@@ -1938,7 +2051,7 @@ type IncrementRequest struct {
 
 func (x *IncrementRequest) Reset() {
 	*x = IncrementRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1950,7 +2063,7 @@ func (x *IncrementRequest) String() string {
 func (*IncrementRequest) ProtoMessage() {}
 
 func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1963,7 +2076,7 @@ func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementRequest.ProtoReflect.Descriptor instead.
 func (*IncrementRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{16}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *IncrementRequest) GetKey() string {
@@ -2026,7 +2139,7 @@ type IncrementResponse struct {
 
 func (x *IncrementResponse) Reset() {
 	*x = IncrementResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2038,7 +2151,7 @@ func (x *IncrementResponse) String() string {
 func (*IncrementResponse) ProtoMessage() {}
 
 func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2051,7 +2164,7 @@ func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
 func (*IncrementResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{17}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *IncrementResponse) GetValue() int64 {
@@ -2106,7 +2219,7 @@ type RateLimitRequest struct {
 
 func (x *RateLimitRequest) Reset() {
 	*x = RateLimitRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2118,7 +2231,7 @@ func (x *RateLimitRequest) String() string {
 func (*RateLimitRequest) ProtoMessage() {}
 
 func (x *RateLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2131,7 +2244,7 @@ func (x *RateLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RateLimitRequest.ProtoReflect.Descriptor instead.
 func (*RateLimitRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{18}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RateLimitRequest) GetKey() string {
@@ -2197,7 +2310,7 @@ type RateLimitResponse struct {
 
 func (x *RateLimitResponse) Reset() {
 	*x = RateLimitResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2209,7 +2322,7 @@ func (x *RateLimitResponse) String() string {
 func (*RateLimitResponse) ProtoMessage() {}
 
 func (x *RateLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2222,7 +2335,7 @@ func (x *RateLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RateLimitResponse.ProtoReflect.Descriptor instead.
 func (*RateLimitResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{19}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RateLimitResponse) GetAllowed() bool {
@@ -2282,7 +2395,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2294,7 +2407,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2307,7 +2420,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{20}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *BatchGetRequest) GetKeys() []string {
@@ -2347,7 +2460,7 @@ type GetResult struct {
 
 func (x *GetResult) Reset() {
 	*x = GetResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2359,7 +2472,7 @@ func (x *GetResult) String() string {
 func (*GetResult) ProtoMessage() {}
 
 func (x *GetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2372,7 +2485,7 @@ func (x *GetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResult.ProtoReflect.Descriptor instead.
 func (*GetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{21}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetResult) GetResult() isGetResult_Result {
@@ -2431,7 +2544,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2443,7 +2556,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2456,7 +2569,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{22}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BatchGetResponse) GetResults() []*GetResult {
@@ -2484,7 +2597,7 @@ type BatchSetRequest struct {
 
 func (x *BatchSetRequest) Reset() {
 	*x = BatchSetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2496,7 +2609,7 @@ func (x *BatchSetRequest) String() string {
 func (*BatchSetRequest) ProtoMessage() {}
 
 func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2509,7 +2622,7 @@ func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetRequest.ProtoReflect.Descriptor instead.
 func (*BatchSetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{23}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *BatchSetRequest) GetRequests() []*SetRequest {
@@ -2535,7 +2648,7 @@ type SetResult struct {
 
 func (x *SetResult) Reset() {
 	*x = SetResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2547,7 +2660,7 @@ func (x *SetResult) String() string {
 func (*SetResult) ProtoMessage() {}
 
 func (x *SetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2560,7 +2673,7 @@ func (x *SetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResult.ProtoReflect.Descriptor instead.
 func (*SetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{24}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SetResult) GetResult() isSetResult_Result {
@@ -2619,7 +2732,7 @@ type BatchSetResponse struct {
 
 func (x *BatchSetResponse) Reset() {
 	*x = BatchSetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2631,7 +2744,7 @@ func (x *BatchSetResponse) String() string {
 func (*BatchSetResponse) ProtoMessage() {}
 
 func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2644,7 +2757,7 @@ func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetResponse.ProtoReflect.Descriptor instead.
 func (*BatchSetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{25}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BatchSetResponse) GetResults() []*SetResult {
@@ -2672,7 +2785,7 @@ type BatchDeleteRequest struct {
 
 func (x *BatchDeleteRequest) Reset() {
 	*x = BatchDeleteRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2684,7 +2797,7 @@ func (x *BatchDeleteRequest) String() string {
 func (*BatchDeleteRequest) ProtoMessage() {}
 
 func (x *BatchDeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2697,7 +2810,7 @@ func (x *BatchDeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchDeleteRequest.ProtoReflect.Descriptor instead.
 func (*BatchDeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{26}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *BatchDeleteRequest) GetKeys() []string {
@@ -2723,7 +2836,7 @@ type DeleteResult struct {
 
 func (x *DeleteResult) Reset() {
 	*x = DeleteResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2735,7 +2848,7 @@ func (x *DeleteResult) String() string {
 func (*DeleteResult) ProtoMessage() {}
 
 func (x *DeleteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2748,7 +2861,7 @@ func (x *DeleteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResult.ProtoReflect.Descriptor instead.
 func (*DeleteResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{27}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeleteResult) GetResult() isDeleteResult_Result {
@@ -2807,7 +2920,7 @@ type BatchDeleteResponse struct {
 
 func (x *BatchDeleteResponse) Reset() {
 	*x = BatchDeleteResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2819,7 +2932,7 @@ func (x *BatchDeleteResponse) String() string {
 func (*BatchDeleteResponse) ProtoMessage() {}
 
 func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2832,7 +2945,7 @@ func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchDeleteResponse.ProtoReflect.Descriptor instead.
 func (*BatchDeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{28}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BatchDeleteResponse) GetResults() []*DeleteResult {
@@ -2866,7 +2979,7 @@ type GetColumns struct {
 
 func (x *GetColumns) Reset() {
 	*x = GetColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2878,7 +2991,7 @@ func (x *GetColumns) String() string {
 func (*GetColumns) ProtoMessage() {}
 
 func (x *GetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2891,7 +3004,7 @@ func (x *GetColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetColumns.ProtoReflect.Descriptor instead.
 func (*GetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{29}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *GetColumns) GetKeys() []string {
@@ -2940,7 +3053,7 @@ type SetColumns struct {
 
 func (x *SetColumns) Reset() {
 	*x = SetColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2952,7 +3065,7 @@ func (x *SetColumns) String() string {
 func (*SetColumns) ProtoMessage() {}
 
 func (x *SetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2965,7 +3078,7 @@ func (x *SetColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetColumns.ProtoReflect.Descriptor instead.
 func (*SetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{30}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SetColumns) GetKeys() []string {
@@ -3009,7 +3122,7 @@ type CompressedValues struct {
 
 func (x *CompressedValues) Reset() {
 	*x = CompressedValues{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3021,7 +3134,7 @@ func (x *CompressedValues) String() string {
 func (*CompressedValues) ProtoMessage() {}
 
 func (x *CompressedValues) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3034,7 +3147,7 @@ func (x *CompressedValues) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompressedValues.ProtoReflect.Descriptor instead.
 func (*CompressedValues) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{31}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CompressedValues) GetPositions() []uint32 {
@@ -3062,7 +3175,7 @@ type DeleteColumns struct {
 
 func (x *DeleteColumns) Reset() {
 	*x = DeleteColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3074,7 +3187,7 @@ func (x *DeleteColumns) String() string {
 func (*DeleteColumns) ProtoMessage() {}
 
 func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3087,7 +3200,7 @@ func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteColumns.ProtoReflect.Descriptor instead.
 func (*DeleteColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{32}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DeleteColumns) GetKeys() []string {
@@ -3120,7 +3233,7 @@ type KeyOperation struct {
 
 func (x *KeyOperation) Reset() {
 	*x = KeyOperation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3132,7 +3245,7 @@ func (x *KeyOperation) String() string {
 func (*KeyOperation) ProtoMessage() {}
 
 func (x *KeyOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3145,7 +3258,7 @@ func (x *KeyOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyOperation.ProtoReflect.Descriptor instead.
 func (*KeyOperation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{33}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *KeyOperation) GetOperation() isKeyOperation_Operation {
@@ -3314,7 +3427,7 @@ type KeyOperations struct {
 
 func (x *KeyOperations) Reset() {
 	*x = KeyOperations{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3326,7 +3439,7 @@ func (x *KeyOperations) String() string {
 func (*KeyOperations) ProtoMessage() {}
 
 func (x *KeyOperations) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3339,7 +3452,7 @@ func (x *KeyOperations) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyOperations.ProtoReflect.Descriptor instead.
 func (*KeyOperations) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *KeyOperations) GetOperations() []*KeyOperation {
@@ -3385,7 +3498,7 @@ type FlatRequest struct {
 
 func (x *FlatRequest) Reset() {
 	*x = FlatRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3397,7 +3510,7 @@ func (x *FlatRequest) String() string {
 func (*FlatRequest) ProtoMessage() {}
 
 func (x *FlatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3410,7 +3523,7 @@ func (x *FlatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlatRequest.ProtoReflect.Descriptor instead.
 func (*FlatRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FlatRequest) GetBatchId() uint64 {
@@ -3517,7 +3630,7 @@ type FlatResponse struct {
 
 func (x *FlatResponse) Reset() {
 	*x = FlatResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3529,7 +3642,7 @@ func (x *FlatResponse) String() string {
 func (*FlatResponse) ProtoMessage() {}
 
 func (x *FlatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3542,7 +3655,7 @@ func (x *FlatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlatResponse.ProtoReflect.Descriptor instead.
 func (*FlatResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *FlatResponse) GetBatchId() uint64 {
@@ -3646,7 +3759,7 @@ type ExchangeRequest struct {
 
 func (x *ExchangeRequest) Reset() {
 	*x = ExchangeRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3658,7 +3771,7 @@ func (x *ExchangeRequest) String() string {
 func (*ExchangeRequest) ProtoMessage() {}
 
 func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3671,7 +3784,7 @@ func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ExchangeRequest) GetBatchId() uint64 {
@@ -3843,7 +3956,7 @@ type GetResultColumns struct {
 
 func (x *GetResultColumns) Reset() {
 	*x = GetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3855,7 +3968,7 @@ func (x *GetResultColumns) String() string {
 func (*GetResultColumns) ProtoMessage() {}
 
 func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3868,7 +3981,7 @@ func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResultColumns.ProtoReflect.Descriptor instead.
 func (*GetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetResultColumns) GetOutcomes() []GetOutcome {
@@ -3967,7 +4080,7 @@ type Dictionary struct {
 
 func (x *Dictionary) Reset() {
 	*x = Dictionary{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3979,7 +4092,7 @@ func (x *Dictionary) String() string {
 func (*Dictionary) ProtoMessage() {}
 
 func (x *Dictionary) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3992,7 +4105,7 @@ func (x *Dictionary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dictionary.ProtoReflect.Descriptor instead.
 func (*Dictionary) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Dictionary) GetNumber() uint32 {
@@ -4041,13 +4154,15 @@ type LeaseAt struct {
 	LeaseMs uint32 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
 	// As recently_changed of GetResponse.
 	RecentlyChanged bool `protobuf:"varint,4,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// As verify of GetResponse.
+	Verify        bool `protobuf:"varint,5,opt,name=verify,proto3" json:"verify,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LeaseAt) Reset() {
 	*x = LeaseAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4059,7 +4174,7 @@ func (x *LeaseAt) String() string {
 func (*LeaseAt) ProtoMessage() {}
 
 func (x *LeaseAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4072,7 +4187,7 @@ func (x *LeaseAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAt.ProtoReflect.Descriptor instead.
 func (*LeaseAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LeaseAt) GetIndex() uint32 {
@@ -4103,6 +4218,13 @@ func (x *LeaseAt) GetRecentlyChanged() bool {
 	return false
 }
 
+func (x *LeaseAt) GetVerify() bool {
+	if x != nil {
+		return x.Verify
+	}
+	return false
+}
+
 // The failed load of one key of a batch.
 type LoadFailureAt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4116,7 +4238,7 @@ type LoadFailureAt struct {
 
 func (x *LoadFailureAt) Reset() {
 	*x = LoadFailureAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4128,7 +4250,7 @@ func (x *LoadFailureAt) String() string {
 func (*LoadFailureAt) ProtoMessage() {}
 
 func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4141,7 +4263,7 @@ func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadFailureAt.ProtoReflect.Descriptor instead.
 func (*LoadFailureAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LoadFailureAt) GetIndex() uint32 {
@@ -4171,7 +4293,7 @@ type SetResultColumns struct {
 
 func (x *SetResultColumns) Reset() {
 	*x = SetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4183,7 +4305,7 @@ func (x *SetResultColumns) String() string {
 func (*SetResultColumns) ProtoMessage() {}
 
 func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4196,7 +4318,7 @@ func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResultColumns.ProtoReflect.Descriptor instead.
 func (*SetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *SetResultColumns) GetVersions() []uint64 {
@@ -4226,7 +4348,7 @@ type DeleteResultColumns struct {
 
 func (x *DeleteResultColumns) Reset() {
 	*x = DeleteResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4238,7 +4360,7 @@ func (x *DeleteResultColumns) String() string {
 func (*DeleteResultColumns) ProtoMessage() {}
 
 func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4251,7 +4373,7 @@ func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResultColumns.ProtoReflect.Descriptor instead.
 func (*DeleteResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DeleteResultColumns) GetOutcomes() []DeleteOutcome {
@@ -4291,7 +4413,7 @@ type KeyResult struct {
 
 func (x *KeyResult) Reset() {
 	*x = KeyResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4303,7 +4425,7 @@ func (x *KeyResult) String() string {
 func (*KeyResult) ProtoMessage() {}
 
 func (x *KeyResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4316,7 +4438,7 @@ func (x *KeyResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResult.ProtoReflect.Descriptor instead.
 func (*KeyResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *KeyResult) GetResult() isKeyResult_Result {
@@ -4485,7 +4607,7 @@ type KeyResults struct {
 
 func (x *KeyResults) Reset() {
 	*x = KeyResults{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4497,7 +4619,7 @@ func (x *KeyResults) String() string {
 func (*KeyResults) ProtoMessage() {}
 
 func (x *KeyResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4510,7 +4632,7 @@ func (x *KeyResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResults.ProtoReflect.Descriptor instead.
 func (*KeyResults) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *KeyResults) GetResults() []*KeyResult {
@@ -4533,7 +4655,7 @@ type ExchangeError struct {
 
 func (x *ExchangeError) Reset() {
 	*x = ExchangeError{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4545,7 +4667,7 @@ func (x *ExchangeError) String() string {
 func (*ExchangeError) ProtoMessage() {}
 
 func (x *ExchangeError) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4558,7 +4680,7 @@ func (x *ExchangeError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeError.ProtoReflect.Descriptor instead.
 func (*ExchangeError) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ExchangeError) GetIndex() uint32 {
@@ -4607,7 +4729,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4619,7 +4741,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4632,7 +4754,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ExchangeResponse) GetBatchId() uint64 {
@@ -4787,7 +4909,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4799,7 +4921,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4812,7 +4934,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -4855,7 +4977,7 @@ type Invalidation struct {
 
 func (x *Invalidation) Reset() {
 	*x = Invalidation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4867,7 +4989,7 @@ func (x *Invalidation) String() string {
 func (*Invalidation) ProtoMessage() {}
 
 func (x *Invalidation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4880,7 +5002,7 @@ func (x *Invalidation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidation.ProtoReflect.Descriptor instead.
 func (*Invalidation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Invalidation) GetTarget() isInvalidation_Target {
@@ -4959,7 +5081,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4971,7 +5093,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4984,7 +5106,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
 }
 
 // Events were lost: drop everything that is cached from this node.
@@ -4998,7 +5120,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5010,7 +5132,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5023,7 +5145,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Gap) GetLost() uint64 {
@@ -5066,7 +5188,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5078,7 +5200,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5091,7 +5213,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *WatchResponse) GetNode() string {
@@ -5216,7 +5338,7 @@ type InvalidateTagRequest struct {
 
 func (x *InvalidateTagRequest) Reset() {
 	*x = InvalidateTagRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5228,7 +5350,7 @@ func (x *InvalidateTagRequest) String() string {
 func (*InvalidateTagRequest) ProtoMessage() {}
 
 func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5241,7 +5363,7 @@ func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagRequest.ProtoReflect.Descriptor instead.
 func (*InvalidateTagRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *InvalidateTagRequest) GetTag() string {
@@ -5280,7 +5402,7 @@ type InvalidateTagResponse struct {
 
 func (x *InvalidateTagResponse) Reset() {
 	*x = InvalidateTagResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5292,7 +5414,7 @@ func (x *InvalidateTagResponse) String() string {
 func (*InvalidateTagResponse) ProtoMessage() {}
 
 func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5305,7 +5427,7 @@ func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagResponse.ProtoReflect.Descriptor instead.
 func (*InvalidateTagResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *InvalidateTagResponse) GetRemoved() uint64 {
@@ -5342,7 +5464,7 @@ type InvalidatePrefixRequest struct {
 
 func (x *InvalidatePrefixRequest) Reset() {
 	*x = InvalidatePrefixRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5354,7 +5476,7 @@ func (x *InvalidatePrefixRequest) String() string {
 func (*InvalidatePrefixRequest) ProtoMessage() {}
 
 func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5367,7 +5489,7 @@ func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixRequest.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *InvalidatePrefixRequest) GetPrefix() string {
@@ -5399,7 +5521,7 @@ type InvalidatePrefixResponse struct {
 
 func (x *InvalidatePrefixResponse) Reset() {
 	*x = InvalidatePrefixResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5411,7 +5533,7 @@ func (x *InvalidatePrefixResponse) String() string {
 func (*InvalidatePrefixResponse) ProtoMessage() {}
 
 func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5424,7 +5546,7 @@ func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixResponse.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *InvalidatePrefixResponse) GetRemoved() uint64 {
@@ -5465,7 +5587,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5477,7 +5599,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5490,7 +5612,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ScanRequest) GetPrefix() string {
@@ -5570,7 +5692,7 @@ type EntryInfo struct {
 
 func (x *EntryInfo) Reset() {
 	*x = EntryInfo{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5582,7 +5704,7 @@ func (x *EntryInfo) String() string {
 func (*EntryInfo) ProtoMessage() {}
 
 func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5595,7 +5717,7 @@ func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
 func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *EntryInfo) GetKey() string {
@@ -5742,7 +5864,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5754,7 +5876,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5767,7 +5889,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ScanResponse) GetEntries() []*EntryInfo {
@@ -5815,7 +5937,7 @@ type Piece struct {
 
 func (x *Piece) Reset() {
 	*x = Piece{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5827,7 +5949,7 @@ func (x *Piece) String() string {
 func (*Piece) ProtoMessage() {}
 
 func (x *Piece) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5840,7 +5962,7 @@ func (x *Piece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Piece.ProtoReflect.Descriptor instead.
 func (*Piece) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *Piece) GetFirstElement() uint64 {
@@ -5887,7 +6009,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5899,7 +6021,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5912,7 +6034,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ExportRequest) GetPrefix() string {
@@ -5983,7 +6105,7 @@ type ExportColumn struct {
 
 func (x *ExportColumn) Reset() {
 	*x = ExportColumn{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5995,7 +6117,7 @@ func (x *ExportColumn) String() string {
 func (*ExportColumn) ProtoMessage() {}
 
 func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6008,7 +6130,7 @@ func (x *ExportColumn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
 func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ExportColumn) GetName() string {
@@ -6062,7 +6184,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6074,7 +6196,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6087,7 +6209,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ExportResponse) GetRows() uint32 {
@@ -6139,16 +6261,337 @@ func (x *ExportResponse) GetRingEpoch() uint64 {
 	return 0
 }
 
+// The key to explain.
+type ExplainRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, 1 to 3,072 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// True: the called node answers from its own memory, even if it is not the key's primary.
+	ThisNodeOnly  bool `protobuf:"varint,2,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainRequest) Reset() {
+	*x = ExplainRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainRequest) ProtoMessage() {}
+
+func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
+func (*ExplainRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{65}
+}
+
+func (x *ExplainRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ExplainRequest) GetThisNodeOnly() bool {
+	if x != nil {
+		return x.ThisNodeOnly
+	}
+	return false
+}
+
+// What a key's primary knows about it.
+type ExplainResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node that has answered.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The nodes that hold the key, its primary first.
+	Owners []string `protobuf:"bytes,2,rep,name=owners,proto3" json:"owners,omitempty"`
+	// The key's namespace; empty if it has none.
+	Namespace string `protobuf:"bytes,3,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	// Settings that apply to the key, by name: its consistency, its eviction policy, and all that are not at their
+	// defaults.
+	Rules map[string]string `protobuf:"bytes,4,rep,name=rules,proto3" json:"rules,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The entry; absent if there is none.
+	Entry *ExplainedEntry `protobuf:"bytes,5,opt,name=entry,proto3" json:"entry,omitempty"`
+	// Why a read would miss; absent if it would not.
+	Miss *ExplainedMiss `protobuf:"bytes,6,opt,name=miss,proto3" json:"miss,omitempty"`
+	// The called node's ring epoch.
+	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainResponse) Reset() {
+	*x = ExplainResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainResponse) ProtoMessage() {}
+
+func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
+func (*ExplainResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{66}
+}
+
+func (x *ExplainResponse) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *ExplainResponse) GetOwners() []string {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
+func (x *ExplainResponse) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
+	}
+	return ""
+}
+
+func (x *ExplainResponse) GetRules() map[string]string {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
+func (x *ExplainResponse) GetEntry() *ExplainedEntry {
+	if x != nil {
+		return x.Entry
+	}
+	return nil
+}
+
+func (x *ExplainResponse) GetMiss() *ExplainedMiss {
+	if x != nil {
+		return x.Miss
+	}
+	return nil
+}
+
+func (x *ExplainResponse) GetRingEpoch() uint64 {
+	if x != nil {
+		return x.RingEpoch
+	}
+	return 0
+}
+
+// An entry without its value.
+type ExplainedEntry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// "value", "absent" (a negative entry), "hash", "list", "set" or "sorted_set".
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// As in GetResponse.
+	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	// Seconds since it was written.
+	AgeSeconds float64 `protobuf:"fixed64,3,opt,name=age_seconds,json=ageSeconds,proto3" json:"age_seconds,omitempty"`
+	// Size of its value in bytes, uncompressed.
+	ValueBytes uint64 `protobuf:"varint,4,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
+	// Its tags.
+	Tags []string `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
+	// Seconds until it expires; negative if it has expired, and is kept as a stale value. Absent if it never expires.
+	TtlSeconds    *float64 `protobuf:"fixed64,6,opt,name=ttl_seconds,json=ttlSeconds,proto3,oneof" json:"ttl_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainedEntry) Reset() {
+	*x = ExplainedEntry{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainedEntry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainedEntry) ProtoMessage() {}
+
+func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainedEntry.ProtoReflect.Descriptor instead.
+func (*ExplainedEntry) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{67}
+}
+
+func (x *ExplainedEntry) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *ExplainedEntry) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *ExplainedEntry) GetAgeSeconds() float64 {
+	if x != nil {
+		return x.AgeSeconds
+	}
+	return 0
+}
+
+func (x *ExplainedEntry) GetValueBytes() uint64 {
+	if x != nil {
+		return x.ValueBytes
+	}
+	return 0
+}
+
+func (x *ExplainedEntry) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *ExplainedEntry) GetTtlSeconds() float64 {
+	if x != nil && x.TtlSeconds != nil {
+		return *x.TtlSeconds
+	}
+	return 0
+}
+
+// Why a key has no entry.
+type ExplainedMiss struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in MissCount of admin.proto.
+	Cause string `protobuf:"bytes,1,opt,name=cause,proto3" json:"cause,omitempty"`
+	// Seconds since that happened; absent if that is not known.
+	SecondsAgo *float64 `protobuf:"fixed64,2,opt,name=seconds_ago,json=secondsAgo,proto3,oneof" json:"seconds_ago,omitempty"`
+	// The tag or prefix, if the entry was invalidated by a call that named only one.
+	Pattern string `protobuf:"bytes,3,opt,name=pattern,proto3" json:"pattern,omitempty"`
+	// The application that deleted or invalidated the entry, as in CallerUsage; empty if it is not known.
+	Caller        string `protobuf:"bytes,4,opt,name=caller,proto3" json:"caller,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainedMiss) Reset() {
+	*x = ExplainedMiss{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainedMiss) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainedMiss) ProtoMessage() {}
+
+func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainedMiss.ProtoReflect.Descriptor instead.
+func (*ExplainedMiss) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *ExplainedMiss) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *ExplainedMiss) GetSecondsAgo() float64 {
+	if x != nil && x.SecondsAgo != nil {
+		return *x.SecondsAgo
+	}
+	return 0
+}
+
+func (x *ExplainedMiss) GetPattern() string {
+	if x != nil {
+		return x.Pattern
+	}
+	return ""
+}
+
+func (x *ExplainedMiss) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
 var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"m\n" +
+	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\x89\x01\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
 	"\vshort_first\x18\x03 \x01(\bR\n" +
-	"shortFirst\"d\n" +
+	"shortFirst\x12\x1a\n" +
+	"\bverifies\x18\x04 \x01(\bR\bverifies\"d\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
@@ -6160,7 +6603,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\rknown_version\x18\x03 \x01(\x04H\x01R\fknownVersion\x88\x01\x01\x12H\n" +
 	"\x0fread_preference\x18\x04 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreferenceB\b\n" +
 	"\x06_leaseB\x10\n" +
-	"\x0e_known_version\"\x87\x04\n" +
+	"\x0e_known_version\"\x9f\x04\n" +
 	"\vGetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -6173,7 +6616,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"leaseToken\x12\x19\n" +
 	"\blease_ms\x18\n" +
 	" \x01(\rR\aleaseMs\x12)\n" +
-	"\x10recently_changed\x18\x0e \x01(\bR\x0frecentlyChanged\x12?\n" +
+	"\x10recently_changed\x18\x0e \x01(\bR\x0frecentlyChanged\x12\x16\n" +
+	"\x06verify\x18\x10 \x01(\bR\x06verify\x12?\n" +
 	"\fload_failure\x18\v \x01(\v2\x1c.cacheservice.v1.LoadFailureR\vloadFailure\x12\x15\n" +
 	"\x06hot_ms\x18\f \x01(\rR\x05hotMs\x12\x1b\n" +
 	"\tserved_by\x18\a \x01(\tR\bservedBy\x12\x12\n" +
@@ -6221,15 +6665,22 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x128\n" +
 	"\x06reason\x18\x04 \x01(\x0e2 .cacheservice.v1.NotStoredReasonR\x06reason\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"^\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xbe\x01\n" +
 	"\x13ReleaseLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +
 	"leaseToken\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\"\xaf\x01\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\x12A\n" +
+	"\fverification\x18\x04 \x01(\v2\x1d.cacheservice.v1.VerificationR\fverification\x12\x1b\n" +
+	"\ttoo_large\x18\x05 \x01(\bR\btooLarge\"@\n" +
+	"\fVerification\x12\x18\n" +
+	"\adiffers\x18\x01 \x01(\bR\adiffers\x12\x16\n" +
+	"\x06digest\x18\x02 \x01(\x06R\x06digest\"\x80\x02\n" +
 	"\x14ReleaseLeaseResponse\x12>\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2$.cacheservice.v1.ReleaseLeaseOutcomeR\aoutcome\x128\n" +
-	"\bfallback\x18\x02 \x01(\v2\x1c.cacheservice.v1.GetResponseR\bfallback\x12\x1d\n" +
+	"\bfallback\x18\x02 \x01(\v2\x1c.cacheservice.v1.GetResponseR\bfallback\x12#\n" +
+	"\rstale_version\x18\x03 \x01(\x04R\fstaleVersion\x12*\n" +
+	"\x11stale_age_seconds\x18\x04 \x01(\x01R\x0fstaleAgeSeconds\x12\x1d\n" +
 	"\n" +
 	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\">\n" +
 	"\tHeldLease\x12\x10\n" +
@@ -6456,12 +6907,13 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x02id\x18\x04 \x01(\x06R\x02id\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x05 \x01(\x04R\n" +
-	"generation\"{\n" +
+	"generation\"\x93\x01\n" +
 	"\aLeaseAt\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\fR\x05token\x12\x19\n" +
 	"\blease_ms\x18\x03 \x01(\rR\aleaseMs\x12)\n" +
-	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\"]\n" +
+	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\x12\x16\n" +
+	"\x06verify\x18\x05 \x01(\bR\x06verify\"]\n" +
 	"\rLoadFailureAt\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x126\n" +
 	"\afailure\x18\x02 \x01(\v2\x1c.cacheservice.v1.LoadFailureR\afailure\"J\n" +
@@ -6624,7 +7076,41 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"incomplete\x12,\n" +
 	"\x05piece\x18( \x01(\v2\x16.cacheservice.v1.PieceR\x05piece\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch*i\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"H\n" +
+	"\x0eExplainRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12$\n" +
+	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xe7\x02\n" +
+	"\x0fExplainResponse\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
+	"\x06owners\x18\x02 \x03(\tR\x06owners\x12\x1c\n" +
+	"\tnamespace\x18\x03 \x01(\tR\tnamespace\x12A\n" +
+	"\x05rules\x18\x04 \x03(\v2+.cacheservice.v1.ExplainResponse.RulesEntryR\x05rules\x125\n" +
+	"\x05entry\x18\x05 \x01(\v2\x1f.cacheservice.v1.ExplainedEntryR\x05entry\x122\n" +
+	"\x04miss\x18\x06 \x01(\v2\x1e.cacheservice.v1.ExplainedMissR\x04miss\x12\x1d\n" +
+	"\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\x1a8\n" +
+	"\n" +
+	"RulesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xca\x01\n" +
+	"\x0eExplainedEntry\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1f\n" +
+	"\vage_seconds\x18\x03 \x01(\x01R\n" +
+	"ageSeconds\x12\x1f\n" +
+	"\vvalue_bytes\x18\x04 \x01(\x04R\n" +
+	"valueBytes\x12\x12\n" +
+	"\x04tags\x18\x05 \x03(\tR\x04tags\x12$\n" +
+	"\vttl_seconds\x18\x06 \x01(\x01H\x00R\n" +
+	"ttlSeconds\x88\x01\x01B\x0e\n" +
+	"\f_ttl_seconds\"\x8d\x01\n" +
+	"\rExplainedMiss\x12\x14\n" +
+	"\x05cause\x18\x01 \x01(\tR\x05cause\x12$\n" +
+	"\vseconds_ago\x18\x02 \x01(\x01H\x00R\n" +
+	"secondsAgo\x88\x01\x01\x12\x18\n" +
+	"\apattern\x18\x03 \x01(\tR\apattern\x12\x16\n" +
+	"\x06caller\x18\x04 \x01(\tR\x06callerB\x0e\n" +
+	"\f_seconds_ago*i\n" +
 	"\x0eReadPreference\x12\x1f\n" +
 	"\x1bREAD_PREFERENCE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15READ_PREFERENCE_OWNER\x10\x01\x12\x1b\n" +
@@ -6677,8 +7163,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x12\x1c\n" +
 	"\x18FLAT_KIND_COLLECTION_RPC\x10\v\x12\x16\n" +
 	"\x12FLAT_KIND_HASH_GET\x10\f\x12\x16\n" +
-	"\x12FLAT_KIND_HASH_SET\x10\r2\xf8\n" +
-	"\n" +
+	"\x12FLAT_KIND_HASH_SET\x10\r2\xc6\v\n" +
 	"\fCacheService\x12@\n" +
 	"\x03Get\x12\x1b.cacheservice.v1.GetRequest\x1a\x1c.cacheservice.v1.GetResponse\x12@\n" +
 	"\x03Set\x12\x1b.cacheservice.v1.SetRequest\x1a\x1c.cacheservice.v1.SetResponse\x12I\n" +
@@ -6696,7 +7181,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\rInvalidateTag\x12%.cacheservice.v1.InvalidateTagRequest\x1a&.cacheservice.v1.InvalidateTagResponse\x12g\n" +
 	"\x10InvalidatePrefix\x12(.cacheservice.v1.InvalidatePrefixRequest\x1a).cacheservice.v1.InvalidatePrefixResponse\x12C\n" +
 	"\x04Scan\x12\x1c.cacheservice.v1.ScanRequest\x1a\x1d.cacheservice.v1.ScanResponse\x12I\n" +
-	"\x06Export\x12\x1e.cacheservice.v1.ExportRequest\x1a\x1f.cacheservice.v1.ExportResponseB3\n" +
+	"\x06Export\x12\x1e.cacheservice.v1.ExportRequest\x1a\x1f.cacheservice.v1.ExportResponse\x12L\n" +
+	"\aExplain\x12\x1f.cacheservice.v1.ExplainRequest\x1a .cacheservice.v1.ExplainResponseB3\n" +
 	"\x0fcacheservice.v1P\x01Z\x1ecacheservice/v1;cacheservicev1b\x06proto3"
 
 var (
@@ -6712,7 +7198,7 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
+var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(ReadPreference)(0),              // 0: cacheservice.v1.ReadPreference
 	(GetOutcome)(0),                  // 1: cacheservice.v1.GetOutcome
@@ -6730,189 +7216,201 @@ var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(*Upload)(nil),                   // 13: cacheservice.v1.Upload
 	(*SetResponse)(nil),              // 14: cacheservice.v1.SetResponse
 	(*ReleaseLeaseRequest)(nil),      // 15: cacheservice.v1.ReleaseLeaseRequest
-	(*ReleaseLeaseResponse)(nil),     // 16: cacheservice.v1.ReleaseLeaseResponse
-	(*HeldLease)(nil),                // 17: cacheservice.v1.HeldLease
-	(*RenewLeasesRequest)(nil),       // 18: cacheservice.v1.RenewLeasesRequest
-	(*RenewLeasesResponse)(nil),      // 19: cacheservice.v1.RenewLeasesResponse
-	(*DeleteRequest)(nil),            // 20: cacheservice.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 21: cacheservice.v1.DeleteResponse
-	(*TouchRequest)(nil),             // 22: cacheservice.v1.TouchRequest
-	(*TouchResponse)(nil),            // 23: cacheservice.v1.TouchResponse
-	(*IncrementRequest)(nil),         // 24: cacheservice.v1.IncrementRequest
-	(*IncrementResponse)(nil),        // 25: cacheservice.v1.IncrementResponse
-	(*RateLimitRequest)(nil),         // 26: cacheservice.v1.RateLimitRequest
-	(*RateLimitResponse)(nil),        // 27: cacheservice.v1.RateLimitResponse
-	(*BatchGetRequest)(nil),          // 28: cacheservice.v1.BatchGetRequest
-	(*GetResult)(nil),                // 29: cacheservice.v1.GetResult
-	(*BatchGetResponse)(nil),         // 30: cacheservice.v1.BatchGetResponse
-	(*BatchSetRequest)(nil),          // 31: cacheservice.v1.BatchSetRequest
-	(*SetResult)(nil),                // 32: cacheservice.v1.SetResult
-	(*BatchSetResponse)(nil),         // 33: cacheservice.v1.BatchSetResponse
-	(*BatchDeleteRequest)(nil),       // 34: cacheservice.v1.BatchDeleteRequest
-	(*DeleteResult)(nil),             // 35: cacheservice.v1.DeleteResult
-	(*BatchDeleteResponse)(nil),      // 36: cacheservice.v1.BatchDeleteResponse
-	(*GetColumns)(nil),               // 37: cacheservice.v1.GetColumns
-	(*SetColumns)(nil),               // 38: cacheservice.v1.SetColumns
-	(*CompressedValues)(nil),         // 39: cacheservice.v1.CompressedValues
-	(*DeleteColumns)(nil),            // 40: cacheservice.v1.DeleteColumns
-	(*KeyOperation)(nil),             // 41: cacheservice.v1.KeyOperation
-	(*KeyOperations)(nil),            // 42: cacheservice.v1.KeyOperations
-	(*FlatRequest)(nil),              // 43: cacheservice.v1.FlatRequest
-	(*FlatResponse)(nil),             // 44: cacheservice.v1.FlatResponse
-	(*ExchangeRequest)(nil),          // 45: cacheservice.v1.ExchangeRequest
-	(*GetResultColumns)(nil),         // 46: cacheservice.v1.GetResultColumns
-	(*Dictionary)(nil),               // 47: cacheservice.v1.Dictionary
-	(*LeaseAt)(nil),                  // 48: cacheservice.v1.LeaseAt
-	(*LoadFailureAt)(nil),            // 49: cacheservice.v1.LoadFailureAt
-	(*SetResultColumns)(nil),         // 50: cacheservice.v1.SetResultColumns
-	(*DeleteResultColumns)(nil),      // 51: cacheservice.v1.DeleteResultColumns
-	(*KeyResult)(nil),                // 52: cacheservice.v1.KeyResult
-	(*KeyResults)(nil),               // 53: cacheservice.v1.KeyResults
-	(*ExchangeError)(nil),            // 54: cacheservice.v1.ExchangeError
-	(*ExchangeResponse)(nil),         // 55: cacheservice.v1.ExchangeResponse
-	(*WatchRequest)(nil),             // 56: cacheservice.v1.WatchRequest
-	(*Invalidation)(nil),             // 57: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 58: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 59: cacheservice.v1.Gap
-	(*WatchResponse)(nil),            // 60: cacheservice.v1.WatchResponse
-	(*InvalidateTagRequest)(nil),     // 61: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 62: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 63: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 64: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 65: cacheservice.v1.ScanRequest
-	(*EntryInfo)(nil),                // 66: cacheservice.v1.EntryInfo
-	(*ScanResponse)(nil),             // 67: cacheservice.v1.ScanResponse
-	(*Piece)(nil),                    // 68: cacheservice.v1.Piece
-	(*ExportRequest)(nil),            // 69: cacheservice.v1.ExportRequest
-	(*ExportColumn)(nil),             // 70: cacheservice.v1.ExportColumn
-	(*ExportResponse)(nil),           // 71: cacheservice.v1.ExportResponse
-	nil,                              // 72: cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	(*Attempt)(nil),                  // 73: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 74: google.rpc.Status
-	(*CollectionOperation)(nil),      // 75: cacheservice.v1.CollectionOperation
-	(*CollectionResult)(nil),         // 76: cacheservice.v1.CollectionResult
+	(*Verification)(nil),             // 16: cacheservice.v1.Verification
+	(*ReleaseLeaseResponse)(nil),     // 17: cacheservice.v1.ReleaseLeaseResponse
+	(*HeldLease)(nil),                // 18: cacheservice.v1.HeldLease
+	(*RenewLeasesRequest)(nil),       // 19: cacheservice.v1.RenewLeasesRequest
+	(*RenewLeasesResponse)(nil),      // 20: cacheservice.v1.RenewLeasesResponse
+	(*DeleteRequest)(nil),            // 21: cacheservice.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 22: cacheservice.v1.DeleteResponse
+	(*TouchRequest)(nil),             // 23: cacheservice.v1.TouchRequest
+	(*TouchResponse)(nil),            // 24: cacheservice.v1.TouchResponse
+	(*IncrementRequest)(nil),         // 25: cacheservice.v1.IncrementRequest
+	(*IncrementResponse)(nil),        // 26: cacheservice.v1.IncrementResponse
+	(*RateLimitRequest)(nil),         // 27: cacheservice.v1.RateLimitRequest
+	(*RateLimitResponse)(nil),        // 28: cacheservice.v1.RateLimitResponse
+	(*BatchGetRequest)(nil),          // 29: cacheservice.v1.BatchGetRequest
+	(*GetResult)(nil),                // 30: cacheservice.v1.GetResult
+	(*BatchGetResponse)(nil),         // 31: cacheservice.v1.BatchGetResponse
+	(*BatchSetRequest)(nil),          // 32: cacheservice.v1.BatchSetRequest
+	(*SetResult)(nil),                // 33: cacheservice.v1.SetResult
+	(*BatchSetResponse)(nil),         // 34: cacheservice.v1.BatchSetResponse
+	(*BatchDeleteRequest)(nil),       // 35: cacheservice.v1.BatchDeleteRequest
+	(*DeleteResult)(nil),             // 36: cacheservice.v1.DeleteResult
+	(*BatchDeleteResponse)(nil),      // 37: cacheservice.v1.BatchDeleteResponse
+	(*GetColumns)(nil),               // 38: cacheservice.v1.GetColumns
+	(*SetColumns)(nil),               // 39: cacheservice.v1.SetColumns
+	(*CompressedValues)(nil),         // 40: cacheservice.v1.CompressedValues
+	(*DeleteColumns)(nil),            // 41: cacheservice.v1.DeleteColumns
+	(*KeyOperation)(nil),             // 42: cacheservice.v1.KeyOperation
+	(*KeyOperations)(nil),            // 43: cacheservice.v1.KeyOperations
+	(*FlatRequest)(nil),              // 44: cacheservice.v1.FlatRequest
+	(*FlatResponse)(nil),             // 45: cacheservice.v1.FlatResponse
+	(*ExchangeRequest)(nil),          // 46: cacheservice.v1.ExchangeRequest
+	(*GetResultColumns)(nil),         // 47: cacheservice.v1.GetResultColumns
+	(*Dictionary)(nil),               // 48: cacheservice.v1.Dictionary
+	(*LeaseAt)(nil),                  // 49: cacheservice.v1.LeaseAt
+	(*LoadFailureAt)(nil),            // 50: cacheservice.v1.LoadFailureAt
+	(*SetResultColumns)(nil),         // 51: cacheservice.v1.SetResultColumns
+	(*DeleteResultColumns)(nil),      // 52: cacheservice.v1.DeleteResultColumns
+	(*KeyResult)(nil),                // 53: cacheservice.v1.KeyResult
+	(*KeyResults)(nil),               // 54: cacheservice.v1.KeyResults
+	(*ExchangeError)(nil),            // 55: cacheservice.v1.ExchangeError
+	(*ExchangeResponse)(nil),         // 56: cacheservice.v1.ExchangeResponse
+	(*WatchRequest)(nil),             // 57: cacheservice.v1.WatchRequest
+	(*Invalidation)(nil),             // 58: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 59: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 60: cacheservice.v1.Gap
+	(*WatchResponse)(nil),            // 61: cacheservice.v1.WatchResponse
+	(*InvalidateTagRequest)(nil),     // 62: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 63: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 64: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 65: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 66: cacheservice.v1.ScanRequest
+	(*EntryInfo)(nil),                // 67: cacheservice.v1.EntryInfo
+	(*ScanResponse)(nil),             // 68: cacheservice.v1.ScanResponse
+	(*Piece)(nil),                    // 69: cacheservice.v1.Piece
+	(*ExportRequest)(nil),            // 70: cacheservice.v1.ExportRequest
+	(*ExportColumn)(nil),             // 71: cacheservice.v1.ExportColumn
+	(*ExportResponse)(nil),           // 72: cacheservice.v1.ExportResponse
+	(*ExplainRequest)(nil),           // 73: cacheservice.v1.ExplainRequest
+	(*ExplainResponse)(nil),          // 74: cacheservice.v1.ExplainResponse
+	(*ExplainedEntry)(nil),           // 75: cacheservice.v1.ExplainedEntry
+	(*ExplainedMiss)(nil),            // 76: cacheservice.v1.ExplainedMiss
+	nil,                              // 77: cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	nil,                              // 78: cacheservice.v1.ExplainResponse.RulesEntry
+	(*Attempt)(nil),                  // 79: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 80: google.rpc.Status
+	(*CollectionOperation)(nil),      // 81: cacheservice.v1.CollectionOperation
+	(*CollectionResult)(nil),         // 82: cacheservice.v1.CollectionResult
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
-	8,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	0,  // 1: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	1,  // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	9,  // 3: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
-	13, // 4: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
-	73, // 5: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,  // 6: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
-	3,  // 7: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
-	4,  // 8: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	11, // 9: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
-	17, // 10: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
-	73, // 11: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	5,  // 12: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	73, // 13: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
-	6,  // 14: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	73, // 15: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	73, // 16: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
-	0,  // 17: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	8,  // 18: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	11, // 19: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	74, // 20: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
-	29, // 21: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
-	12, // 22: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
-	14, // 23: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	74, // 24: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
-	32, // 25: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
-	21, // 26: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	74, // 27: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
-	35, // 28: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
-	0,  // 29: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	8,  // 30: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
-	47, // 31: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
-	10, // 32: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
-	12, // 33: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
-	20, // 34: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
-	22, // 35: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	24, // 36: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	15, // 37: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
-	17, // 38: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
-	75, // 39: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
-	26, // 40: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	41, // 41: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
-	7,  // 42: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
-	37, // 43: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
-	38, // 44: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
-	40, // 45: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
-	42, // 46: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
-	43, // 47: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
-	45, // 48: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
-	73, // 49: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	1,  // 50: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	48, // 51: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
-	49, // 52: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
-	9,  // 53: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
-	5,  // 54: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	11, // 55: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
-	14, // 56: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
-	21, // 57: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	23, // 58: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	25, // 59: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	16, // 60: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
-	76, // 61: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
-	27, // 62: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	52, // 63: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
-	74, // 64: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
-	46, // 65: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
-	50, // 66: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
-	51, // 67: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
-	53, // 68: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
-	44, // 69: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
-	54, // 70: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
-	74, // 71: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	47, // 72: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
-	57, // 73: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	58, // 74: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	59, // 75: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	72, // 76: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	68, // 77: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
-	66, // 78: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	70, // 79: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
-	68, // 80: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
-	10, // 81: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	12, // 82: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	20, // 83: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	22, // 84: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	24, // 85: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	26, // 86: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	28, // 87: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	31, // 88: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	34, // 89: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	45, // 90: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	15, // 91: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	18, // 92: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	56, // 93: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	61, // 94: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	63, // 95: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	65, // 96: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	69, // 97: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
-	11, // 98: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	14, // 99: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	21, // 100: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	23, // 101: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	25, // 102: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	27, // 103: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	30, // 104: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	33, // 105: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	36, // 106: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	55, // 107: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	16, // 108: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	19, // 109: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	60, // 110: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	62, // 111: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	64, // 112: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	67, // 113: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	71, // 114: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
-	98, // [98:115] is the sub-list for method output_type
-	81, // [81:98] is the sub-list for method input_type
-	81, // [81:81] is the sub-list for extension type_name
-	81, // [81:81] is the sub-list for extension extendee
-	0,  // [0:81] is the sub-list for field type_name
+	8,   // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
+	0,   // 1: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	1,   // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	9,   // 3: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
+	13,  // 4: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
+	79,  // 5: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,   // 6: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	3,   // 7: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
+	16,  // 8: cacheservice.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.v1.Verification
+	4,   // 9: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	11,  // 10: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
+	18,  // 11: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
+	79,  // 12: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	5,   // 13: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
+	79,  // 14: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	6,   // 15: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
+	79,  // 16: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	79,  // 17: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	0,   // 18: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	8,   // 19: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
+	11,  // 20: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
+	80,  // 21: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	30,  // 22: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
+	12,  // 23: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
+	14,  // 24: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
+	80,  // 25: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	33,  // 26: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
+	22,  // 27: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
+	80,  // 28: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	36,  // 29: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
+	0,   // 30: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	8,   // 31: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
+	48,  // 32: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
+	10,  // 33: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
+	12,  // 34: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
+	21,  // 35: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
+	23,  // 36: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	25,  // 37: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	15,  // 38: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
+	18,  // 39: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
+	81,  // 40: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
+	27,  // 41: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	42,  // 42: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
+	7,   // 43: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
+	38,  // 44: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
+	39,  // 45: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
+	41,  // 46: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
+	43,  // 47: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
+	44,  // 48: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
+	46,  // 49: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
+	79,  // 50: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	1,   // 51: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	49,  // 52: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
+	50,  // 53: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
+	9,   // 54: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
+	5,   // 55: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	11,  // 56: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
+	14,  // 57: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
+	22,  // 58: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	24,  // 59: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	26,  // 60: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	17,  // 61: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
+	82,  // 62: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
+	28,  // 63: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	53,  // 64: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
+	80,  // 65: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
+	47,  // 66: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
+	51,  // 67: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
+	52,  // 68: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
+	54,  // 69: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
+	45,  // 70: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
+	55,  // 71: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
+	80,  // 72: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	48,  // 73: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
+	58,  // 74: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	59,  // 75: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	60,  // 76: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	77,  // 77: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	69,  // 78: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
+	67,  // 79: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	71,  // 80: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
+	69,  // 81: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
+	78,  // 82: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
+	75,  // 83: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
+	76,  // 84: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
+	10,  // 85: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	12,  // 86: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	21,  // 87: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	23,  // 88: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	25,  // 89: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	27,  // 90: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	29,  // 91: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	32,  // 92: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	35,  // 93: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	46,  // 94: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
+	15,  // 95: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	19,  // 96: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
+	57,  // 97: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	62,  // 98: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	64,  // 99: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	66,  // 100: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	70,  // 101: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
+	73,  // 102: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
+	11,  // 103: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	14,  // 104: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	22,  // 105: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	24,  // 106: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	26,  // 107: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	28,  // 108: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	31,  // 109: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	34,  // 110: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	37,  // 111: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	56,  // 112: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
+	17,  // 113: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	20,  // 114: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
+	61,  // 115: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	63,  // 116: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	65,  // 117: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	68,  // 118: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	72,  // 119: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
+	74,  // 120: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
+	103, // [103:121] is the sub-list for method output_type
+	85,  // [85:103] is the sub-list for method input_type
+	85,  // [85:85] is the sub-list for extension type_name
+	85,  // [85:85] is the sub-list for extension extendee
+	0,   // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -6927,23 +7425,23 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*SetRequest_IfPresent)(nil),
 		(*SetRequest_IfVersion)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[12].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[18].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[20].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[21].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[13].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[19].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[21].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[22].OneofWrappers = []any{
 		(*GetResult_Response)(nil),
 		(*GetResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[24].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[25].OneofWrappers = []any{
 		(*SetResult_Response)(nil),
 		(*SetResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[27].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[28].OneofWrappers = []any{
 		(*DeleteResult_Response)(nil),
 		(*DeleteResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[29].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[33].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[30].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[34].OneofWrappers = []any{
 		(*KeyOperation_Get)(nil),
 		(*KeyOperation_Set)(nil),
 		(*KeyOperation_Delete)(nil),
@@ -6954,16 +7452,16 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyOperation_Collection)(nil),
 		(*KeyOperation_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[35].OneofWrappers = []any{}
 	file_cacheservice_v1_cache_proto_msgTypes[36].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[37].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[37].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[38].OneofWrappers = []any{
 		(*ExchangeRequest_Get)(nil),
 		(*ExchangeRequest_Set)(nil),
 		(*ExchangeRequest_Delete)(nil),
 		(*ExchangeRequest_Operations)(nil),
 		(*ExchangeRequest_Flat)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[44].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[45].OneofWrappers = []any{
 		(*KeyResult_Get)(nil),
 		(*KeyResult_Set)(nil),
 		(*KeyResult_Delete)(nil),
@@ -6974,31 +7472,33 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyResult_Collection)(nil),
 		(*KeyResult_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[47].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[48].OneofWrappers = []any{
 		(*ExchangeResponse_Get)(nil),
 		(*ExchangeResponse_Set)(nil),
 		(*ExchangeResponse_Delete)(nil),
 		(*ExchangeResponse_Operations)(nil),
 		(*ExchangeResponse_Flat)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[49].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[50].OneofWrappers = []any{
 		(*Invalidation_Key)(nil),
 		(*Invalidation_Prefix)(nil),
 		(*Invalidation_Tag)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[52].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[53].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[58].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[59].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[67].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[68].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   65,
+			NumMessages:   71,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

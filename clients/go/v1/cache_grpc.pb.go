@@ -78,6 +78,7 @@ const (
 	CacheService_InvalidatePrefix_FullMethodName = "/cacheservice.v1.CacheService/InvalidatePrefix"
 	CacheService_Scan_FullMethodName             = "/cacheservice.v1.CacheService/Scan"
 	CacheService_Export_FullMethodName           = "/cacheservice.v1.CacheService/Export"
+	CacheService_Explain_FullMethodName          = "/cacheservice.v1.CacheService/Explain"
 )
 
 // CacheServiceClient is the client API for CacheService service.
@@ -152,6 +153,9 @@ type CacheServiceClient interface {
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
 	// Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
 	Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error)
+	// Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
+	// count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
+	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
 }
 
 type cacheServiceClient struct {
@@ -344,6 +348,16 @@ func (c *cacheServiceClient) Export(ctx context.Context, in *ExportRequest, opts
 	return out, nil
 }
 
+func (c *cacheServiceClient) Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ExplainResponse)
+	err := c.cc.Invoke(ctx, CacheService_Explain_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // CacheServiceServer is the server API for CacheService service.
 // All implementations must embed UnimplementedCacheServiceServer
 // for forward compatibility.
@@ -416,6 +430,9 @@ type CacheServiceServer interface {
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
 	// Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
 	Export(context.Context, *ExportRequest) (*ExportResponse, error)
+	// Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
+	// count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
+	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
 	mustEmbedUnimplementedCacheServiceServer()
 }
 
@@ -476,6 +493,9 @@ func (UnimplementedCacheServiceServer) Scan(context.Context, *ScanRequest) (*Sca
 }
 func (UnimplementedCacheServiceServer) Export(context.Context, *ExportRequest) (*ExportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
+}
+func (UnimplementedCacheServiceServer) Explain(context.Context, *ExplainRequest) (*ExplainResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Explain not implemented")
 }
 func (UnimplementedCacheServiceServer) mustEmbedUnimplementedCacheServiceServer() {}
 func (UnimplementedCacheServiceServer) testEmbeddedByValue()                      {}
@@ -786,6 +806,24 @@ func _CacheService_Export_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _CacheService_Explain_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ExplainRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CacheServiceServer).Explain(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: CacheService_Explain_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CacheServiceServer).Explain(ctx, req.(*ExplainRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // CacheService_ServiceDesc is the grpc.ServiceDesc for CacheService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -852,6 +890,10 @@ var CacheService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Export",
 			Handler:    _CacheService_Export_Handler,
+		},
+		{
+			MethodName: "Explain",
+			Handler:    _CacheService_Explain_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

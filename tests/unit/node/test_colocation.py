@@ -61,7 +61,7 @@ def test_a_group_whose_keys_part_is_divided() -> None:
 
 def test_the_primary_gets_the_whole_load_limit() -> None:
     limited = NamespacePolicy(max_loads_per_second=1_000)
-    limits = LoadLimits(Namespaces(limited, {"jobs": limited}))
+    limits = LoadLimits(Namespaces(limited, {"jobs": limited}), lambda policy: policy.max_loads_per_second)
     limits.ring_changed(ONE_ASKS, ONE_ASKS.owners("jobs:", 1)[0])
     whole, part = limits.of("jobs:a"), limits.of("other:a")
     assert whole is not None

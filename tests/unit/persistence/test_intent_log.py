@@ -18,6 +18,7 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.shard import merging, writing
 from cacheservice.node.shard.disk.intents import ChangeSet, UnsavedChanges
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence import intent_log, snapshot
@@ -29,7 +30,7 @@ from tests.unit.persistence.lives import KEYS, Life, life
 
 CHANGES: dict[str, Callable[[Shard], object]] = {
     "replaced": lambda shard: writing.set_many(shard, [("first", b"new", 0, 0)], with_changes=False),
-    "deleted": lambda shard: shard.remove("first", shard.next_version()),
+    "deleted": lambda shard: shard.remove("first", shard.next_version(), Deleter.CLIENT),
     "invalidated": lambda shard: shard.add_range_tombstone(
         RangeTombstone(RangeKind.PREFIX, "fir", shard.next_version())
     ),
@@ -100,7 +101,7 @@ async def test_a_background_restore_outdates_no_entry(data: Path, monkeypatch: p
         await save_keys(node)
         await node.set("first")
     async with killed(data, "none", restore_timeout_seconds=0) as node:
-        node.node.shard.remove("second", node.node.shard.next_version())
+        node.node.shard.remove("second", node.node.shard.next_version(), Deleter.CLIENT)
         assert node.node.on_view is not None
         node.node.on_view(ClusterView(node.node.ring, active=frozenset({"n1"})))
         await node.snapshots.end_restoring(60)

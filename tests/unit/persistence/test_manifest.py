@@ -10,6 +10,7 @@ import pytest
 from cacheservice.node.cluster.configuration import Vote
 from cacheservice.node.operations import Change
 from cacheservice.node.shard import merging
+from cacheservice.node.shard.observer import Deleter
 from cacheservice.persistence.manifest import MANIFEST_FILES, ManifestFile
 from cacheservice.server.codecs.configuration import vote_from_bytes, vote_to_bytes
 from cacheservice.store import Entry
@@ -80,7 +81,7 @@ async def test_changed_files_are_reported_as_a_gap(tmp_path: Path, change: str) 
 async def test_a_lower_version_is_replayed_after_a_discarded_tombstone(tmp_path: Path) -> None:
     async with life(tmp_path) as node:
         shard = node.node.shard
-        shard.remove(KEYS[0], 9)
+        shard.remove(KEYS[0], 9, Deleter.CLIENT)
         await node.set(KEYS[1])
         shard.discard(KEYS[0])
         merging.merge(shard, Change.of(KEYS[0], Entry(b"acknowledged", 5, 0)))

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 from cacheservice.keys import namespace_of
 from cacheservice.node.operations import GetOutcome
+from cacheservice.node.shard.observer import ShardObserver
 from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.sampler import Sampler
@@ -23,11 +24,13 @@ OTHERS: Final = "*"
 """Name under which all namespaces or callers without counters of their own are counted."""
 WRITE: Final = -1
 DELETE: Final = -2
+_MISS: Final = int(GetOutcome.MISS)
 MAX_BUFFERED_KEYS: Final = 50
 """Number of sampled keys that are buffered before they are counted, which blocks for half a millisecond."""
 FLUSH_SOON_SAMPLES: Final = 40
 """Number of buffered samples at which they are to be counted as soon as no caller waits for that."""
 
+Counters = TypeVar("Counters")
 Sample = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
 """A buffered sample: its weight; the keys; for each key the GetOutcome, WRITE or DELETE; for each key the
 milliseconds of loading saved; and the caller."""
@@ -86,6 +89,7 @@ class Traffic(Sampler):
         self._by_name = {name: TrafficCounters() for name in names}
         self.by_caller: dict[str, TrafficCounters] = {}
         """Counters by caller, as of the last `flush`."""
+        self.observer = ShardObserver()
         self.flush_soon: Callable[[], object] | None = None
         """Schedules a `flush` for after the response to the current request."""
 
@@ -100,6 +104,9 @@ class Traffic(Sampler):
         """Buffers sampled operations. `kinds` has the GetOutcome, WRITE or DELETE of each key."""
         self._buffer.append((self.weight, keys, kinds, saved_ms, CALLER.get()))
         self._buffered_keys += len(keys)
+        for row, kind in enumerate(kinds):
+            if kind == _MISS:
+                self.observer.missed(keys[row], self.weight, now)
         if self._buffered_keys >= MAX_BUFFERED_KEYS:
             self.flush(now)
         elif len(self._buffer) == FLUSH_SOON_SAMPLES and self.flush_soon is not None:
@@ -119,19 +126,19 @@ class Traffic(Sampler):
             self._hot.count(keys, weight, now)
             read = [key for key, kind in zip(keys, kinds, strict=True) if kind not in (WRITE, DELETE)]
             self._hourly.count(read, weight, now)
-            own = _counters(self.by_caller, caller)
+            own = counters_of(self.by_caller, caller, TrafficCounters)
             for key, kind, saved in zip(keys, kinds, saved_ms, strict=True):
-                _counters(self._by_name, namespace_of(key)).count(weight, kind, saved)
+                counters_of(self._by_name, namespace_of(key), TrafficCounters).count(weight, kind, saved)
                 own.count(weight, kind, saved)
         self._buffer.clear()
         self._buffered_keys = 0
         return self._by_name
 
 
-def _counters(by_name: dict[str, TrafficCounters], name: str) -> TrafficCounters:
+def counters_of(by_name: dict[str, Counters], name: str, new: Callable[[], Counters]) -> Counters:
     """Returns the counters for `name`, or the shared OTHERS counters if it cannot have its own."""
     found = by_name.get(name)
     if found is None:
         has_room = len(by_name) < MAX_NAMESPACES and len(name) <= MAX_NAME_LENGTH
-        found = by_name.setdefault(name if has_room else OTHERS, TrafficCounters())
+        found = by_name.setdefault(name if has_room else OTHERS, new())
     return found

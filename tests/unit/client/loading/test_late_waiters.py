@@ -37,7 +37,7 @@ async def test_a_late_waiter_reads_again(delayed: str) -> None:
             tasks.create_task(flight.wait("k", None))
         else:
             leased = await flight.acquire(["k"], {"k": LeasedRead(None, False, token=b"t", lease_ms=60_000)})
-            tasks.create_task(flight.finish(leased.loads, [stored], Mock(), [True]))
+            tasks.create_task(flight.finish([(leased.loads[0], stored, True)], Mock()))
         await executed.wait()
         stored = b"new"
         late = tasks.create_task(flight.wait("k", None))
@@ -65,7 +65,7 @@ async def test_a_waiter_shares_only_a_load_that_a_node_has_confirmed(fill: objec
     first = await flight.acquire(["k"], reads)
     assert (await flight.acquire(["k"], {"k": LeasedRead(None, False)})).awaited == ["k"]
     late, _ = await asyncio.gather(
-        flight.wait("k", None), flight.finish(first.loads, [b"loaded"], CachingOptions(), [True])
+        flight.wait("k", None), flight.finish([(first.loads[0], b"loaded", True)], CachingOptions())
     )
     await flight.close()
     assert late == expected
@@ -104,6 +104,8 @@ async def test_waiters_send_no_long_poll_to_a_node_that_has_left_a_fill_unanswer
     silent = Mock(wait=AsyncMock(side_effect=Unavailable("")), store=AsyncMock(side_effect=Unavailable("")))
     flight = SingleFlight(silent, Mock(is_enabled=False))
     first = await flight.acquire(["k"], {"k": LeasedRead(None, False, token=b"t", lease_ms=60_000)})
-    await asyncio.gather(flight.wait("k", None), flight.finish(first.loads, [b"v"], CachingOptions(), [True]))
+    await asyncio.gather(
+        flight.wait("k", None), flight.finish([(first.loads[0], b"v", True)], CachingOptions())
+    )
     await flight.close()
     assert silent.wait.call_args.args[1] < 0.1

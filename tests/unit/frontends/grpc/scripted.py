@@ -33,7 +33,9 @@ def cache_methods(owners: object, admission: Admission) -> dict[str, Method]:
     for name in ("execute_within", "get_many"):
         setattr(node.forwarder, name, getattr(owners, name, None))
     unused: Any = None
-    gateway = Gateway(node, Access(None), admission, unused, unused, unused, unused, DEFAULT_TIMEOUT_MS)
+    gateway = Gateway(
+        node, Access(None), admission, unused, unused, unused, unused, unused, DEFAULT_TIMEOUT_MS
+    )
     bounds = Bounds(1 << 20, 2)
     exchange = Exchange(gateway, bounds, lambda begin: begin, lambda _: None)
     return service_methods({CACHE: CacheServicer(gateway, exchange, bounds, 1 << 25)})

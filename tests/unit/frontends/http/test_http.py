@@ -17,15 +17,15 @@ from tests.waiting import until
 LARGE = b"x" * (64 << 20)
 
 
-async def _small() -> Response:
+async def _small(_: str) -> Response:
     return Response(b"small\n")
 
 
-async def _large() -> Response:
+async def _large(_: str) -> Response:
     return Response(LARGE)
 
 
-async def _broken() -> Response:
+async def _broken(_: str) -> Response:
     raise ValueError("a secret")
 
 

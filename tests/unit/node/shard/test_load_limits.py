@@ -52,7 +52,7 @@ def test_each_node_has_its_share() -> None:
     namespaces = Namespaces(NamespacePolicy(max_loads_per_second=300), {"free": NamespacePolicy()})
     begun = 0
     for member in ring.members:
-        limits = LoadLimits(namespaces)
+        limits = LoadLimits(namespaces, lambda policy: policy.max_loads_per_second)
         limits.ring_changed(ring, member.node_id)
         assert limits.of("free:1") is None
         limit = limits.of("other:1")
@@ -63,7 +63,9 @@ def test_each_node_has_its_share() -> None:
 
 
 def test_a_node_without_a_share_waits_until_it_has_one() -> None:
-    limits = LoadLimits(Namespaces(NamespacePolicy(max_loads_per_second=10)))
+    limits = LoadLimits(
+        Namespaces(NamespacePolicy(max_loads_per_second=10)), lambda policy: policy.max_loads_per_second
+    )
     limit = limits.of("a")
     assert limit is not None
     limits.ring_changed(Ring([RingMember("n1")]), "n2")

@@ -100,6 +100,7 @@ export interface LeaseOptions {
   waitMs: number;
   sparesOrigin: boolean;
   shortFirst: boolean;
+  verifies: boolean;
 }
 
 export interface LoadFailure {
@@ -124,6 +125,7 @@ export interface GetResponse {
   leaseToken: Buffer;
   leaseMs: number;
   recentlyChanged: boolean;
+  verify: boolean;
   loadFailure: LoadFailure | undefined;
   hotMs: number;
   servedBy: string;
@@ -172,11 +174,20 @@ export interface ReleaseLeaseRequest {
   key: string;
   leaseToken: Buffer;
   error: string;
+  verification: Verification | undefined;
+  tooLarge: boolean;
+}
+
+export interface Verification {
+  differs: boolean;
+  digest: bigint;
 }
 
 export interface ReleaseLeaseResponse {
   outcome: ReleaseLeaseOutcome;
   fallback: GetResponse | undefined;
+  staleVersion: bigint;
+  staleAgeSeconds: number;
   ringEpoch: bigint;
 }
 
@@ -402,6 +413,7 @@ export interface LeaseAt {
   token: Buffer;
   leaseMs: number;
   recentlyChanged: boolean;
+  verify: boolean;
 }
 
 export interface LoadFailureAt {
@@ -582,8 +594,44 @@ export interface ExportResponse {
   ringEpoch: bigint;
 }
 
+export interface ExplainRequest {
+  key: string;
+  thisNodeOnly: boolean;
+}
+
+export interface ExplainResponse {
+  nodeId: string;
+  owners: string[];
+  namespace: string;
+  rules: { [key: string]: string };
+  entry: ExplainedEntry | undefined;
+  miss: ExplainedMiss | undefined;
+  ringEpoch: bigint;
+}
+
+export interface ExplainResponse_RulesEntry {
+  key: string;
+  value: string;
+}
+
+export interface ExplainedEntry {
+  kind: string;
+  version: bigint;
+  ageSeconds: number;
+  valueBytes: bigint;
+  tags: string[];
+  ttlSeconds?: number | undefined;
+}
+
+export interface ExplainedMiss {
+  cause: string;
+  secondsAgo?: number | undefined;
+  pattern: string;
+  caller: string;
+}
+
 function createBaseLeaseOptions(): LeaseOptions {
-  return { waitMs: 0, sparesOrigin: false, shortFirst: false };
+  return { waitMs: 0, sparesOrigin: false, shortFirst: false, verifies: false };
 }
 
 export const LeaseOptions: MessageFns<LeaseOptions> = {
@@ -596,6 +644,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.shortFirst !== false) {
       writer.uint32(24).bool(message.shortFirst);
+    }
+    if (message.verifies !== false) {
+      writer.uint32(32).bool(message.verifies);
     }
     return writer;
   },
@@ -637,6 +688,14 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.shortFirst = reader.bool();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.verifies = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -657,6 +716,7 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.waitMs = object.waitMs ?? 0;
     message.sparesOrigin = object.sparesOrigin ?? false;
     message.shortFirst = object.shortFirst ?? false;
+    message.verifies = object.verifies ?? false;
     return message;
   },
 };
@@ -848,6 +908,7 @@ function createBaseGetResponse(): GetResponse {
     leaseToken: Buffer.alloc(0),
     leaseMs: 0,
     recentlyChanged: false,
+    verify: false,
     loadFailure: undefined,
     hotMs: 0,
     servedBy: "",
@@ -886,6 +947,9 @@ export const GetResponse: MessageFns<GetResponse> = {
     }
     if (message.recentlyChanged !== false) {
       writer.uint32(112).bool(message.recentlyChanged);
+    }
+    if (message.verify !== false) {
+      writer.uint32(128).bool(message.verify);
     }
     if (message.loadFailure !== undefined) {
       LoadFailure.encode(message.loadFailure, writer.uint32(90).fork()).join();
@@ -991,6 +1055,14 @@ export const GetResponse: MessageFns<GetResponse> = {
             message.recentlyChanged = reader.bool();
             continue;
           }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.verify = reader.bool();
+            continue;
+          }
           case 11: {
             if (tag !== 90) {
               break;
@@ -1072,6 +1144,7 @@ export const GetResponse: MessageFns<GetResponse> = {
     message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
     message.leaseMs = object.leaseMs ?? 0;
     message.recentlyChanged = object.recentlyChanged ?? false;
+    message.verify = object.verify ?? false;
     message.loadFailure = (object.loadFailure !== undefined && object.loadFailure !== null)
       ? LoadFailure.fromPartial(object.loadFailure)
       : undefined;
@@ -1565,7 +1638,7 @@ export const SetResponse: MessageFns<SetResponse> = {
 };
 
 function createBaseReleaseLeaseRequest(): ReleaseLeaseRequest {
-  return { key: "", leaseToken: Buffer.alloc(0), error: "" };
+  return { key: "", leaseToken: Buffer.alloc(0), error: "", verification: undefined, tooLarge: false };
 }
 
 export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
@@ -1578,6 +1651,12 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     }
     if (message.error !== "") {
       writer.uint32(26).string(message.error);
+    }
+    if (message.verification !== undefined) {
+      Verification.encode(message.verification, writer.uint32(34).fork()).join();
+    }
+    if (message.tooLarge !== false) {
+      writer.uint32(40).bool(message.tooLarge);
     }
     return writer;
   },
@@ -1619,6 +1698,22 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
             message.error = reader.string();
             continue;
           }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.verification = Verification.decode(reader, reader.uint32());
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.tooLarge = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1639,12 +1734,86 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     message.key = object.key ?? "";
     message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
     message.error = object.error ?? "";
+    message.verification = (object.verification !== undefined && object.verification !== null)
+      ? Verification.fromPartial(object.verification)
+      : undefined;
+    message.tooLarge = object.tooLarge ?? false;
+    return message;
+  },
+};
+
+function createBaseVerification(): Verification {
+  return { differs: false, digest: 0n };
+}
+
+export const Verification: MessageFns<Verification> = {
+  encode(message: Verification, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.differs !== false) {
+      writer.uint32(8).bool(message.differs);
+    }
+    if (message.digest !== 0n) {
+      if (BigInt.asUintN(64, message.digest) !== message.digest) {
+        throw new globalThis.Error("value provided for field message.digest of type fixed64 too large");
+      }
+      writer.uint32(17).fixed64(message.digest);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Verification {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseVerification();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.differs = reader.bool();
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.digest = reader.fixed64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Verification>): Verification {
+    return Verification.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Verification>): Verification {
+    const message = createBaseVerification();
+    message.differs = object.differs ?? false;
+    message.digest = (object.digest !== undefined && object.digest !== null) ? BigInt(object.digest) : 0n;
     return message;
   },
 };
 
 function createBaseReleaseLeaseResponse(): ReleaseLeaseResponse {
-  return { outcome: 0, fallback: undefined, ringEpoch: 0n };
+  return { outcome: 0, fallback: undefined, staleVersion: 0n, staleAgeSeconds: 0, ringEpoch: 0n };
 }
 
 export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
@@ -1654,6 +1823,15 @@ export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
     }
     if (message.fallback !== undefined) {
       GetResponse.encode(message.fallback, writer.uint32(18).fork()).join();
+    }
+    if (message.staleVersion !== 0n) {
+      if (BigInt.asUintN(64, message.staleVersion) !== message.staleVersion) {
+        throw new globalThis.Error("value provided for field message.staleVersion of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.staleVersion);
+    }
+    if (message.staleAgeSeconds !== 0) {
+      writer.uint32(33).double(message.staleAgeSeconds);
     }
     if (message.ringEpoch !== 0n) {
       if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
@@ -1693,6 +1871,22 @@ export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
             message.fallback = GetResponse.decode(reader, reader.uint32());
             continue;
           }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.staleVersion = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 33) {
+              break;
+            }
+
+            message.staleAgeSeconds = reader.double();
+            continue;
+          }
           case 15: {
             if (tag !== 121) {
               break;
@@ -1722,6 +1916,10 @@ export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
     message.fallback = (object.fallback !== undefined && object.fallback !== null)
       ? GetResponse.fromPartial(object.fallback)
       : undefined;
+    message.staleVersion = (object.staleVersion !== undefined && object.staleVersion !== null)
+      ? BigInt(object.staleVersion)
+      : 0n;
+    message.staleAgeSeconds = object.staleAgeSeconds ?? 0;
     message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
@@ -4931,7 +5129,7 @@ export const Dictionary: MessageFns<Dictionary> = {
 };
 
 function createBaseLeaseAt(): LeaseAt {
-  return { index: 0, token: Buffer.alloc(0), leaseMs: 0, recentlyChanged: false };
+  return { index: 0, token: Buffer.alloc(0), leaseMs: 0, recentlyChanged: false, verify: false };
 }
 
 export const LeaseAt: MessageFns<LeaseAt> = {
@@ -4947,6 +5145,9 @@ export const LeaseAt: MessageFns<LeaseAt> = {
     }
     if (message.recentlyChanged !== false) {
       writer.uint32(32).bool(message.recentlyChanged);
+    }
+    if (message.verify !== false) {
+      writer.uint32(40).bool(message.verify);
     }
     return writer;
   },
@@ -4996,6 +5197,14 @@ export const LeaseAt: MessageFns<LeaseAt> = {
             message.recentlyChanged = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.verify = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5017,6 +5226,7 @@ export const LeaseAt: MessageFns<LeaseAt> = {
     message.token = object.token ?? Buffer.alloc(0);
     message.leaseMs = object.leaseMs ?? 0;
     message.recentlyChanged = object.recentlyChanged ?? false;
+    message.verify = object.verify ?? false;
     return message;
   },
 };
@@ -7562,6 +7772,499 @@ export const ExportResponse: MessageFns<ExportResponse> = {
   },
 };
 
+function createBaseExplainRequest(): ExplainRequest {
+  return { key: "", thisNodeOnly: false };
+}
+
+export const ExplainRequest: MessageFns<ExplainRequest> = {
+  encode(message: ExplainRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.thisNodeOnly !== false) {
+      writer.uint32(16).bool(message.thisNodeOnly);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExplainRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExplainRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.thisNodeOnly = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExplainRequest>): ExplainRequest {
+    return ExplainRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExplainRequest>): ExplainRequest {
+    const message = createBaseExplainRequest();
+    message.key = object.key ?? "";
+    message.thisNodeOnly = object.thisNodeOnly ?? false;
+    return message;
+  },
+};
+
+function createBaseExplainResponse(): ExplainResponse {
+  return { nodeId: "", owners: [], namespace: "", rules: {}, entry: undefined, miss: undefined, ringEpoch: 0n };
+}
+
+export const ExplainResponse: MessageFns<ExplainResponse> = {
+  encode(message: ExplainResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.nodeId !== "") {
+      writer.uint32(10).string(message.nodeId);
+    }
+    for (const v of message.owners) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.namespace !== "") {
+      writer.uint32(26).string(message.namespace);
+    }
+    globalThis.Object.entries(message.rules).forEach(([key, value]: [string, string]) => {
+      ExplainResponse_RulesEntry.encode({ key: key as any, value }, writer.uint32(34).fork()).join();
+    });
+    if (message.entry !== undefined) {
+      ExplainedEntry.encode(message.entry, writer.uint32(42).fork()).join();
+    }
+    if (message.miss !== undefined) {
+      ExplainedMiss.encode(message.miss, writer.uint32(50).fork()).join();
+    }
+    if (message.ringEpoch !== 0n) {
+      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
+        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
+      }
+      writer.uint32(121).fixed64(message.ringEpoch);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExplainResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExplainResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.nodeId = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.owners.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.namespace = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            const entry4 = ExplainResponse_RulesEntry.decode(reader, reader.uint32());
+            if (entry4.value !== undefined) {
+              message.rules[entry4.key] = entry4.value;
+            }
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.entry = ExplainedEntry.decode(reader, reader.uint32());
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.miss = ExplainedMiss.decode(reader, reader.uint32());
+            continue;
+          }
+          case 15: {
+            if (tag !== 121) {
+              break;
+            }
+
+            message.ringEpoch = reader.fixed64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExplainResponse>): ExplainResponse {
+    return ExplainResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExplainResponse>): ExplainResponse {
+    const message = createBaseExplainResponse();
+    message.nodeId = object.nodeId ?? "";
+    message.owners = object.owners?.map((e) => e) || [];
+    message.namespace = object.namespace ?? "";
+    message.rules = (globalThis.Object.entries(object.rules ?? {}) as [string, string][]).reduce(
+      (acc: { [key: string]: string }, [key, value]: [string, string]) => {
+        if (value !== undefined) {
+          acc[key] = globalThis.String(value);
+        }
+        return acc;
+      },
+      {},
+    );
+    message.entry = (object.entry !== undefined && object.entry !== null)
+      ? ExplainedEntry.fromPartial(object.entry)
+      : undefined;
+    message.miss = (object.miss !== undefined && object.miss !== null)
+      ? ExplainedMiss.fromPartial(object.miss)
+      : undefined;
+    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
+    return message;
+  },
+};
+
+function createBaseExplainResponse_RulesEntry(): ExplainResponse_RulesEntry {
+  return { key: "", value: "" };
+}
+
+export const ExplainResponse_RulesEntry: MessageFns<ExplainResponse_RulesEntry> = {
+  encode(message: ExplainResponse_RulesEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.value !== "") {
+      writer.uint32(18).string(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExplainResponse_RulesEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExplainResponse_RulesEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.value = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExplainResponse_RulesEntry>): ExplainResponse_RulesEntry {
+    return ExplainResponse_RulesEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExplainResponse_RulesEntry>): ExplainResponse_RulesEntry {
+    const message = createBaseExplainResponse_RulesEntry();
+    message.key = object.key ?? "";
+    message.value = object.value ?? "";
+    return message;
+  },
+};
+
+function createBaseExplainedEntry(): ExplainedEntry {
+  return { kind: "", version: 0n, ageSeconds: 0, valueBytes: 0n, tags: [], ttlSeconds: undefined };
+}
+
+export const ExplainedEntry: MessageFns<ExplainedEntry> = {
+  encode(message: ExplainedEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.kind !== "") {
+      writer.uint32(10).string(message.kind);
+    }
+    if (message.version !== 0n) {
+      if (BigInt.asUintN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.version);
+    }
+    if (message.ageSeconds !== 0) {
+      writer.uint32(25).double(message.ageSeconds);
+    }
+    if (message.valueBytes !== 0n) {
+      if (BigInt.asUintN(64, message.valueBytes) !== message.valueBytes) {
+        throw new globalThis.Error("value provided for field message.valueBytes of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.valueBytes);
+    }
+    for (const v of message.tags) {
+      writer.uint32(42).string(v!);
+    }
+    if (message.ttlSeconds !== undefined) {
+      writer.uint32(49).double(message.ttlSeconds);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExplainedEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExplainedEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.kind = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.version = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.ageSeconds = reader.double();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.valueBytes = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.tags.push(reader.string());
+            continue;
+          }
+          case 6: {
+            if (tag !== 49) {
+              break;
+            }
+
+            message.ttlSeconds = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExplainedEntry>): ExplainedEntry {
+    return ExplainedEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExplainedEntry>): ExplainedEntry {
+    const message = createBaseExplainedEntry();
+    message.kind = object.kind ?? "";
+    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
+    message.ageSeconds = object.ageSeconds ?? 0;
+    message.valueBytes = (object.valueBytes !== undefined && object.valueBytes !== null)
+      ? BigInt(object.valueBytes)
+      : 0n;
+    message.tags = object.tags?.map((e) => e) || [];
+    message.ttlSeconds = object.ttlSeconds ?? undefined;
+    return message;
+  },
+};
+
+function createBaseExplainedMiss(): ExplainedMiss {
+  return { cause: "", secondsAgo: undefined, pattern: "", caller: "" };
+}
+
+export const ExplainedMiss: MessageFns<ExplainedMiss> = {
+  encode(message: ExplainedMiss, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.cause !== "") {
+      writer.uint32(10).string(message.cause);
+    }
+    if (message.secondsAgo !== undefined) {
+      writer.uint32(17).double(message.secondsAgo);
+    }
+    if (message.pattern !== "") {
+      writer.uint32(26).string(message.pattern);
+    }
+    if (message.caller !== "") {
+      writer.uint32(34).string(message.caller);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExplainedMiss {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExplainedMiss();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.cause = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.secondsAgo = reader.double();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.pattern = reader.string();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.caller = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExplainedMiss>): ExplainedMiss {
+    return ExplainedMiss.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExplainedMiss>): ExplainedMiss {
+    const message = createBaseExplainedMiss();
+    message.cause = object.cause ?? "";
+    message.secondsAgo = object.secondsAgo ?? undefined;
+    message.pattern = object.pattern ?? "";
+    message.caller = object.caller ?? "";
+    return message;
+  },
+};
+
 export type CacheServiceService = typeof CacheServiceService;
 export const CacheServiceService = {
   get: {
@@ -7721,6 +8424,15 @@ export const CacheServiceService = {
     responseSerialize: (value: ExportResponse): Buffer => Buffer.from(ExportResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ExportResponse => ExportResponse.decode(value),
   },
+  explain: {
+    path: "/cacheservice.v1.CacheService/Explain" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: ExplainRequest): Buffer => Buffer.from(ExplainRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ExplainRequest => ExplainRequest.decode(value),
+    responseSerialize: (value: ExplainResponse): Buffer => Buffer.from(ExplainResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ExplainResponse => ExplainResponse.decode(value),
+  },
 } as const;
 
 export interface CacheServiceServer extends UntypedServiceImplementation {
@@ -7741,6 +8453,7 @@ export interface CacheServiceServer extends UntypedServiceImplementation {
   invalidatePrefix: handleUnaryCall<InvalidatePrefixRequest, InvalidatePrefixResponse>;
   scan: handleUnaryCall<ScanRequest, ScanResponse>;
   export: handleUnaryCall<ExportRequest, ExportResponse>;
+  explain: handleUnaryCall<ExplainRequest, ExplainResponse>;
 }
 
 export interface CacheServiceClient extends Client {
@@ -7968,6 +8681,21 @@ export interface CacheServiceClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ExportResponse) => void,
+  ): ClientUnaryCall;
+  explain(
+    request: ExplainRequest,
+    callback: (error: ServiceError | null, response: ExplainResponse) => void,
+  ): ClientUnaryCall;
+  explain(
+    request: ExplainRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: ExplainResponse) => void,
+  ): ClientUnaryCall;
+  explain(
+    request: ExplainRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: ExplainResponse) => void,
   ): ClientUnaryCall;
 }
 

@@ -1,0 +1,64 @@
+"""Puts an ExplainResponse into words."""
+
+from __future__ import annotations
+
+from cacheservice.errors import format_key
+from cacheservice.explain.namespaces import CAUSES
+from cacheservice.util.units import format_duration
+from cacheservice.v1.cache_pb2 import ExplainedEntry, ExplainedMiss, ExplainResponse
+
+_WITHOUT_REMOVAL = {
+    "not_seen": "not seen before: nothing has stored it lately",
+    "unknown": "unknown: it has not been stored, or its removal is forgotten",
+}
+
+
+def describe_key(response: ExplainResponse) -> dict[str, str]:
+    """Returns lines of text by their labels, the answer first."""
+    lines = {"state": _miss(response.miss) if response.HasField("miss") else _state(response.entry)}
+    if response.HasField("entry"):
+        entry = response.entry
+        lines |= {
+            "size": f"{entry.value_bytes:,} byte{'' if entry.value_bytes == 1 else 's'}",
+            "written": f"{_duration(entry.age_seconds)} ago",
+            "expires": _expiry(entry),
+            "tags": ", ".join(map(format_key, entry.tags)) or "(none)",
+            "version": str(entry.version),
+        }
+    owners = [f"{owner} (primary)" for owner in response.owners[:1]] + response.owners[1:]
+    return lines | {
+        "owners": ", ".join(owners) or "(none)",
+        "namespace": format_key(response.namespace) if response.namespace else "(none)",
+        "rules": ", ".join(f"{name} = {value}" for name, value in sorted(response.rules.items())),
+    }
+
+
+def _state(entry: ExplainedEntry) -> str:
+    kind = "absence" if entry.kind == "absent" else entry.kind.replace("_", " ")
+    return f"cached {kind}" + (", served as stale" if entry.ttl_seconds < 0 else "")
+
+
+def _miss(miss: ExplainedMiss) -> str:
+    text = _WITHOUT_REMOVAL.get(miss.cause) or CAUSES.get(miss.cause, miss.cause)
+    if miss.pattern:
+        text += (
+            f" ({format_key(miss.pattern)})"
+            if miss.cause.endswith("follower")
+            else f" {format_key(miss.pattern)}"
+        )
+    if miss.HasField("seconds_ago"):
+        text += f", {_duration(miss.seconds_ago)} ago"
+    if miss.caller and not miss.cause.endswith("follower"):
+        text += f", by {format_key(miss.caller)}"
+    return f"missing; {text}" + (", if it was cached then" if miss.cause == "lost" else "")
+
+
+def _expiry(entry: ExplainedEntry) -> str:
+    if not entry.HasField("ttl_seconds"):
+        return "never"
+    left = entry.ttl_seconds
+    return f"in {_duration(left)}" if left > 0 else f"{_duration(-left)} ago"
+
+
+def _duration(seconds: float) -> str:
+    return format_duration(round(seconds, 1))

@@ -1,0 +1,1 @@
+"""Misses by cause: remembers why entries went, and counts the misses that follow."""

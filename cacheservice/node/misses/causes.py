@@ -1,0 +1,216 @@
+"""Records why each entry goes, and counts misses by that cause."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from cacheservice.clock import Clock
+from cacheservice.keys import FOLLOWER_NAMESPACE, namespace_of
+from cacheservice.limits import TTL_FACTOR
+from cacheservice.node.misses.gaps import Gaps
+from cacheservice.node.misses.removals import MAX_EXTRA, SLOT_BYTES, MissCause, Removal, Removals
+from cacheservice.node.shard.observer import Deleter, ShardObserver
+from cacheservice.node.shard.stats.traffic import CALLER, MAX_NAME_LENGTH, counters_of
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
+from cacheservice.store import (
+    PartitionedStore,
+    Store,
+    created_at,
+    expires_at,
+    is_absent,
+    is_provisional,
+    value_start,
+)
+
+MEMORY_SHARE: Final = 256
+"""The table of removals takes one part in so many of the store's memory, within the next two bounds."""
+MIN_REMOVALS: Final = 1 << 15
+MAX_REMOVALS: Final = 1 << 20
+MAX_NOTES: Final = 256
+"""Number of distinct callers and patterns of the latest deletions and invalidations that are kept."""
+MAX_PATTERN_LENGTH: Final = 128
+COMPARED_BYTES: Final = 1 << 16
+"""Two values count as equal if they have the same length, and begin with so many equal bytes."""
+
+# `Removal.detail` of an expiry; any removal may have _HAS_STOOD_IN.
+_HAS_STOOD_IN: Final = 1
+_IS_COMPARED: Final = 2
+_IS_UNCHANGED: Final = 4
+_DIGEST_SHIFT: Final = 3
+_DIGEST_MASK: Final = (1 << 14) - 1
+
+_UNKNOWN: Final = int(MissCause.UNKNOWN)
+_EXPIRED: Final = int(MissCause.EXPIRED)
+_EVICTED: Final = int(MissCause.EVICTED)
+_DELETED: Final = int(MissCause.DELETED)
+_BY_FOLLOWER: Final = int(MissCause.INVALIDATED_FOLLOWER)
+_NOT_SEEN: Final = int(MissCause.NOT_SEEN)
+_NOTED: Final = (
+    MissCause.DELETED,
+    MissCause.INVALIDATED_TAG,
+    MissCause.INVALIDATED_PREFIX,
+    MissCause.INVALIDATED_FOLLOWER,
+)
+_FROM_REGIONS: Final = (
+    RangeKind.SHARED_TAG,
+    RangeKind.SHARED_PREFIX,
+    RangeKind.UNCOPIED,
+    RangeKind.SHARED_DATABASE_0,
+    RangeKind.FLUSHED_SHARED_TAG,
+    RangeKind.FLUSHED_SHARED_PREFIX,
+)
+
+
+class MissCounts:
+    """The misses of one namespace since the node was created."""
+
+    def __init__(self) -> None:
+        self.by_cause = [0] * len(MissCause)
+        self.waiting = 0
+        """Misses whose removal may be forgotten. They get the cause of the next such miss in the sample."""
+        self.avoidable = 0
+        """Expiries that TTL_FACTOR times the time to live would have made hits."""
+        self.compared = 0
+        """Expiries of a value that followed another expired one."""
+        self.unchanged = 0
+        """Those of `compared` whose two values were equal."""
+
+
+class Explanation(NamedTuple):
+    """Why one key has no entry. `at` is a reading of Clock.now_ms, or 0; the texts may be empty."""
+
+    cause: MissCause
+    at: int = 0
+    pattern: str = ""
+    caller: str = ""
+
+
+class MissCauses(ShardObserver):
+    """Counts misses by namespace and cause. The namespaces in `names` are always counted separately."""
+
+    def __init__(self, store: Store | PartitionedStore, clock: Clock, names: Iterable[str] = ()) -> None:
+        slots = store.max_bytes // MEMORY_SHARE // SLOT_BYTES
+        self.removals = Removals(min(max(slots, MIN_REMOVALS), MAX_REMOVALS))
+        self.gaps = Gaps()
+        self.by_namespace = {name: MissCounts() for name in names}
+        self.is_follower: Callable[[str], bool] = lambda caller: caller == FOLLOWER_NAMESPACE
+        """Whether a caller's name is that of `cacheservice follow`."""
+        self._store = store
+        self._clock = clock
+        self._notes: dict[tuple[str, str], int] = {}
+        """A number for each pattern and caller, which is their removals' `extra`; the oldest first."""
+        self._last_note = 0
+
+    # Removals.
+
+    def evicted(self, key: str) -> None:
+        self.removals.put(key, _EVICTED, self._now())
+
+    def dropped(self, key: str) -> None:
+        self.removals.put(key, _UNKNOWN, self._now())
+
+    def refused(self, key: str) -> None:
+        self.removals.put(key, MissCause.TOO_LARGE, self._now())
+
+    def expired(self, key: str, packed: bytes) -> None:
+        """Also follows the entry that a longer time to live would have kept: `extra` is how much longer."""
+        at, created = max(1, expires_at(packed)), created_at(packed)
+        before = self.removals.get(key)
+        if before is not None and before.cause == _EXPIRED and before.at == at:
+            return  # It was kept after its expiry, and a read has already missed it.
+        if is_absent(packed) or is_provisional(packed):  # Their time to live is not the application's.
+            self.removals.put(key, _EXPIRED, at, _IS_COMPARED)
+            return
+        start = value_start(packed)
+        digest: int = xxh3_64_intdigest(packed[start : start + COMPARED_BYTES], len(packed) - start)
+        digest &= _DIGEST_MASK
+        detail, outlasts = digest << _DIGEST_SHIFT, created + TTL_FACTOR * (at - created)
+        if before is not None and before.cause == _EXPIRED:
+            detail |= _IS_COMPARED | (_IS_UNCHANGED if before.detail >> _DIGEST_SHIFT == digest else 0)
+            if created < before.at + before.extra:  # That entry would have been there, and not loaded again.
+                outlasts = before.at + before.extra
+        self.removals.put(key, _EXPIRED, at, detail, min(max(0, outlasts - at), MAX_EXTRA))
+
+    def deleted(self, key: str, by: Deleter, had_entry: bool) -> None:
+        if not had_entry:
+            if (before := self.removals.get(key)) is not None and before.cause == _EXPIRED:
+                self.removals.put(
+                    key, _EXPIRED, before.at, before.detail
+                )  # No longer life would have helped.
+        elif by is Deleter.CLIENT:
+            self._removed_by_caller(key, _DELETED, "")
+        else:
+            self.removals.put(
+                key, MissCause.INVALIDATED_REGION if by is Deleter.REGION else _DELETED, self._now()
+            )
+
+    def invalidated(self, key: str, tombstones: Sequence[RangeTombstone]) -> None:
+        if not tombstones:
+            self.dropped(key)
+        elif tombstones[0].kind in _FROM_REGIONS:
+            self.removals.put(key, MissCause.INVALIDATED_REGION, self._now())
+        else:
+            is_tag = plain_kind(tombstones[0].kind) is RangeKind.TAG
+            pattern = tombstones[0].pattern if len(tombstones) == 1 else ""
+            cause = MissCause.INVALIDATED_TAG if is_tag else MissCause.INVALIDATED_PREFIX
+            self._removed_by_caller(key, cause, pattern[:MAX_PATTERN_LENGTH])
+
+    def _removed_by_caller(self, key: str, cause: int, pattern: str) -> None:
+        caller: str = CALLER.get()
+        note = (pattern, caller[:MAX_NAME_LENGTH])
+        number = self._notes.get(note, 0)
+        if not number:
+            number = self._last_note = self._notes[note] = self._last_note % MAX_EXTRA + 1
+            if len(self._notes) > MAX_NOTES:
+                del self._notes[next(iter(self._notes))]
+        is_follower = caller and self.is_follower(caller)
+        self.removals.put(key, _BY_FOLLOWER if is_follower else cause, self._now(), 0, number)
+
+    def _now(self) -> int:
+        return max(1, self._clock.now_ms())
+
+    # Misses.
+
+    def missed(self, key: str, weight: int, now: int) -> None:
+        counts = counters_of(self.by_namespace, namespace_of(key), MissCounts)
+        found, forgotten_until = self._find(key, now), self.removals.forgotten_until(key)
+        if found is None:
+            # If nothing gets stored, further misses of this key must not outweigh the others that wait.
+            self.removals.put(key, _UNKNOWN, max(1, now))
+            counts.waiting += weight
+            return
+        is_old = forgotten_until > 0 and found.at <= forgotten_until and not found.detail & _HAS_STOOD_IN
+        if is_old and found.cause != MissCause.LOST and self.removals.is_sampled(key):
+            self.removals.put(key, found.cause, found.at or now, found.detail | _HAS_STOOD_IN, found.extra)
+            weight, counts.waiting = weight + counts.waiting, 0
+        counts.by_cause[found.cause] += weight
+        if found.cause == _EXPIRED:
+            counts.avoidable += weight if now < found.at + found.extra else 0
+            counts.compared += weight if found.detail & _IS_COMPARED else 0
+            counts.unchanged += weight if found.detail & _IS_UNCHANGED else 0
+
+    def explain(self, key: str) -> Explanation:
+        """Returns why a read of the key misses."""
+        found = self._find(key, self._clock.now_ms())
+        if found is None or found.cause in (_UNKNOWN, _NOT_SEEN):
+            return Explanation(MissCause.UNKNOWN if found is None else MissCause(found.cause))
+        notes = [note for note, number in self._notes.items() if number == found.extra]
+        pattern, caller = notes[0] if notes and found.cause in _NOTED else ("", "")
+        return Explanation(MissCause(found.cause), found.at, pattern, caller)
+
+    def _find(self, key: str, now: int) -> Removal | None:
+        """Returns the key's last removal, or what takes its place. None if one may be forgotten."""
+        if (packed := self._store.peek(key, now)) is not None:
+            if not 0 < expires_at(packed) <= now:
+                return Removal(_UNKNOWN, now, 0, 0)  # A negative entry, which is a miss to Redis's clients.
+            self.expired(key, packed)
+        found = self.removals.get(key)
+        lost_at = self.gaps.lost_at(key, now)
+        if lost_at and (found is None or found.at < lost_at):
+            return Removal(MissCause.LOST, lost_at, 0, 0)
+        if found is None and (self.removals.is_sampled(key) or not self.removals.forgotten_until(key)):
+            return Removal(_UNKNOWN if self.gaps.has_taken_over(now) else _NOT_SEEN, 0, 0, 0)
+        return found

@@ -1,0 +1,43 @@
+"""Tells for which keys this node has not seen all removals, because nodes have come or gone."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.ownership import Layout
+from cacheservice.node.shard.namespaces import Guarantee
+
+GAP_MS: Final = 3_600_000
+"""For how long after such a change it may explain a miss. Later, most keys that are in use have been read."""
+MAX_LOSSES: Final = 4
+
+
+class Gaps:
+    """The recent losses of entries, and handoffs. Times are those of Clock.now_ms."""
+
+    def __init__(self) -> None:
+        self._losses: deque[tuple[int, Layout]] = deque(maxlen=MAX_LOSSES)
+        """When each began, and a layout in which the lost keys have no holder that is in sync."""
+        self._is_losing = False
+        self._moved_until = 0
+
+    def term_began(self, before: Configuration, current: Configuration, has_entries: bool, now: int) -> None:
+        was_losing, self._is_losing = self._is_losing, current.volatile.has_lost_keys()
+        if self._is_losing:
+            began = self._losses.pop()[0] if was_losing else now
+            self._losses.append((began, Layout(current, Guarantee.VOLATILE)))
+        if has_entries and (before.is_moving or current.is_moving or not before.term):
+            self._moved_until = now + GAP_MS
+
+    def lost_at(self, key: str, now: int) -> int:
+        """Returns when all nodes that would have held the key were lost; 0 if they were not, lately."""
+        for began, layout in reversed(self._losses):
+            if now - began < GAP_MS and not layout.holders(key).last_in_sync:
+                return began
+        return 0
+
+    def has_taken_over(self, now: int) -> bool:
+        """Whether keys have lately come from other nodes or from a disk, without their removals."""
+        return now < self._moved_until

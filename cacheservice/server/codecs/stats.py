@@ -1,0 +1,57 @@
+"""Encodes the statistics of a store's parts and of namespaces, for `AdminService.Stats` and `simulate`."""
+
+from __future__ import annotations
+
+from cacheservice.node.misses.causes import MissCounts
+from cacheservice.node.misses.removals import MissCause
+from cacheservice.node.verification.verifier import Verdict, VerifiedHits
+from cacheservice.store import FACTORS, Store
+from cacheservice.v1 import admin_pb2 as pb
+
+
+def store_part(namespace: str, store: Store) -> pb.StorePart:
+    stats = store.stats
+    hit_ratio = stats.hits / stats.reads if stats.reads else 0.0
+    return pb.StorePart(
+        namespace=namespace,
+        policy=store.policy,
+        entries=len(store),
+        bytes=store.bytes,
+        max_bytes=store.max_bytes,
+        limit_bytes=store.limit,
+        hits=stats.hits,
+        misses=stats.misses,
+        sets=stats.sets,
+        deletes=stats.deletes,
+        evictions=stats.evictions,
+        expired_on_access=stats.expired_on_access,
+        expired_unseen=stats.expired_unseen,
+        invalidated=stats.invalidated,
+        estimates=[
+            pb.MemoryEstimate(
+                factor=factor,
+                hit_ratio=store.curve.estimate(factor, hit_ratio),
+                sampled_keys=store.curve.sampled_keys,
+            )
+            for factor in FACTORS
+            if factor != 1 and stats.reads
+        ],
+    )
+
+
+def fill_misses(usage: pb.NamespaceUsage, counts: MissCounts) -> None:
+    for cause in MissCause:
+        if misses := counts.by_cause[cause]:
+            usage.miss_causes.add(cause=cause.name.lower(), misses=misses)
+    if counts.by_cause[MissCause.EXPIRED]:
+        expired = usage.expired
+        expired.avoidable, expired.compared = counts.avoidable, counts.compared
+        expired.unchanged = counts.unchanged
+
+
+def fill_verified(usage: pb.NamespaceUsage, hits: VerifiedHits, now: int) -> None:
+    for verdict in Verdict:
+        if count := hits.by_verdict[verdict]:
+            setattr(usage.verified, verdict.name.lower(), count)
+    if hits.by_verdict[Verdict.STALE]:
+        usage.verified.stale_seconds_ago = (now - hits.stale_at) / 1_000

@@ -1,0 +1,125 @@
+"""Explains keys and misses to callers: the server's side of node/misses and node/verification."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.errors import Unavailable, format_key
+from cacheservice.keys import namespace_of
+from cacheservice.node.collections.encoding import kind_at
+from cacheservice.node.collections.stored import start_of
+from cacheservice.node.deferred import Deferred
+from cacheservice.node.node import Node
+from cacheservice.node.operations import GetOutcome, Release
+from cacheservice.node.shard.compression import size_of
+from cacheservice.node.shard.shard import outcome_of
+from cacheservice.rpc.channel import CallFailed, stub
+from cacheservice.server.config import NamespaceSettings, Settings
+from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.server.peers.gossip import Gossip
+from cacheservice.store import (
+    contents_bytes,
+    created_at,
+    expires_at,
+    is_absent,
+    is_collection,
+    tags_of,
+    value_start,
+    version_of,
+)
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.status import from_call
+
+MAX_REFUSALS_IN_FLIGHT: Final = 100
+_ALWAYS_SHOWN: Final = ("consistency", "policy")
+
+
+class Explainer:
+    """Answers `CacheService.Explain`, and tells a key's primary of values that this node has refused."""
+
+    def __init__(self, node: Node, gossip: Gossip, channels: PeerChannels, settings: Settings) -> None:
+        self._node = node
+        self._gossip = gossip
+        self._channels = channels
+        self._settings = settings
+        self._refusals: set[object] = set()
+
+    async def explain(self, key: str, timeout_ms: int, *, this_node_only: bool = False) -> pb.ExplainResponse:
+        """Asks the key's primary. Raises Unavailable if it has none that responds."""
+        node = self._node
+        primary = node.ownership.holders(key).primary
+        if this_node_only or primary == node.node_id:
+            return self._explain_here(key)
+        member = next((each for each in self._gossip.members if each.node_id == primary), None)
+        if member is None or not member.is_reachable:
+            raise node.ownership.no_primary(key)
+        cache = stub(self._channels.at(member.address), pb.DESCRIPTOR, "CacheService")
+        try:
+            response: pb.ExplainResponse = await cache.Explain(
+                pb.ExplainRequest(key=key, this_node_only=True), timeout=timeout_ms / 1_000
+            )
+        except CallFailed as failure:
+            reason = from_call(*failure.status).message
+            raise Unavailable(
+                f"{primary}, the primary of {format_key(key)}, did not answer: {reason}"
+            ) from None
+        response.ring_epoch = node.ring_epoch()
+        return response
+
+    def too_large(self, key: str) -> None:
+        """Has the key's primary count later misses under this cause. Nobody waits for that."""
+        if len(self._refusals) < MAX_REFUSALS_IN_FLIGHT:
+            release = Release(key, b"", too_large=True)
+            sent = self._node.coordinator.execute([release], self._node.forward_timeout_ms)
+            if isinstance(sent, Deferred):
+                self._refusals.add(sent.future)
+                sent.future.add_done_callback(self._refusals.discard)
+
+    def _explain_here(self, key: str) -> pb.ExplainResponse:
+        node, namespace, now = self._node, namespace_of(key), self._node.now_ms()
+        holders = node.ownership.holders(key)
+        response = pb.ExplainResponse(
+            node_id=node.node_id,
+            owners=filter(None, [holders.primary, *holders.replicas]),
+            namespace=namespace,
+            rules=_rules(self._settings.namespace(namespace)),
+            ring_epoch=node.ring_epoch(),
+        )
+        packed = node.shard.store.peek(key, now)
+        if packed is not None:
+            response.entry.CopyFrom(_entry(packed, now))
+        if outcome_of(packed, now) is GetOutcome.MISS:
+            cause, at, pattern, caller = node.misses.explain(key)
+            seconds_ago = (now - at) / 1_000 if at else None
+            response.miss.CopyFrom(
+                pb.ExplainedMiss(
+                    cause=cause.name.lower(), seconds_ago=seconds_ago, pattern=pattern, caller=caller
+                )
+            )
+        return response
+
+
+def _entry(packed: bytes, now: int) -> pb.ExplainedEntry:
+    kind = "absent" if is_absent(packed) else "value"
+    start = value_start(packed)
+    if is_collection(packed):
+        start = start_of(packed, start)
+        kind = kind_at(packed, start)
+    expires = expires_at(packed)
+    return pb.ExplainedEntry(
+        kind=kind,
+        version=version_of(packed),
+        age_seconds=max(0, now - created_at(packed)) / 1_000,
+        value_bytes=size_of(packed) - start + contents_bytes(packed),
+        tags=tags_of(packed),
+        ttl_seconds=(expires - now) / 1_000 if expires else None,
+    )
+
+
+def _rules(settings: NamespaceSettings) -> dict[str, str]:
+    values = {name: getattr(settings, name) for name in NamespaceSettings.model_fields}
+    return {
+        name: f"{value:.15g}" if isinstance(value, float) else str(value).lower()
+        for name, value in values.items()
+        if name in _ALWAYS_SHOWN or value != NamespaceSettings.model_fields[name].default
+    }

@@ -1,0 +1,13 @@
+"""The seam for a feature that follows the removals that a store decides on itself."""
+
+from __future__ import annotations
+
+
+class StoreObserver:
+    """Does nothing; a feature overrides the methods. They must neither raise nor use the store."""
+
+    def expired(self, key: str, packed: bytes) -> None:
+        """Gets an entry that was removed because it may no longer be served."""
+
+    def evicted(self, key: str) -> None:
+        """Gets the key of an entry that was removed to make room."""
