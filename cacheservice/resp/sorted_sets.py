@@ -84,6 +84,10 @@ def zadd(db: Database, args: list[bytes]) -> Reply:
     found, members = _open(db, args[1]), [storable(member) for member in pairs[1::2]]
     done = db.first_slice(args[1], len(members))
     del members[done:], scores[done:]
+    if not flags:  # Nothing depends on the old scores, which would take a lookup each.
+        edit, added, _ = found.add({member: scores[at] for at, member in enumerate(members)})
+        db.edit(args[1], edit)
+        return added
     written: dict[bytes, float] = {}
     count = 0
     for member, given, stored in zip(members, scores, found.scores_of(members), strict=True):

@@ -237,29 +237,30 @@ def _spliced(node: Node, splices: list[Splice], offset: int) -> list[Node]:
     """
     if not node.children:
         return _spliced_leaf(node, splices, offset)
-    children: list[Node] = []
-    last, index, is_sparse = node.children[-1], 0, False
+    children = node.children[:]
+    last, index, at, is_sparse = children[-1], 0, 0, False
     count, size, memory = node.count, node.size, node.memory
+    next_start = splices[0][0]
     for child in node.children:
-        if index == len(splices):
-            children.append(child)
+        end = offset + child.count
+        if next_start >= end and child is not last:
+            offset, at = end, at + 1
             continue
-        end, first = offset + child.count, index
+        first, index = index, index + 1
         while index < len(splices) and (splices[index][0] < end or child is last):
             index += 1
-        if first == index:
-            children.append(child)
-        else:
-            start, stop, _ = splices[index - 1]
-            count, size, memory = count - child.count, size - child.size, memory - child.memory
-            if start >= offset or stop < end:
-                for new in _spliced(child, splices[first:index], offset):
-                    children.append(new)
-                    count, size, memory = count + new.count, size + new.size, memory + new.memory
-                    is_sparse = is_sparse or _is_sparse(new)
-            if stop > end:
-                index -= 1
-        offset = end
+        start, stop, _ = splices[index - 1]
+        nodes = _spliced(child, splices[first:index], offset) if start >= offset or stop < end else []
+        count, size, memory = count - child.count, size - child.size, memory - child.memory
+        for new in nodes:
+            count, size, memory = count + new.count, size + new.size, memory + new.memory
+            is_sparse = is_sparse or _is_sparse(new)
+        children[at : at + 1] = nodes
+        if stop > end:
+            index -= 1
+        if index == len(splices):
+            break
+        offset, at, next_start = end, at + len(nodes), splices[index][0]
     if is_sparse or not 0 < len(children) <= FANOUT:
         return _branches(_merged(children) if is_sparse else children)
     return [Node(b"", children, children[0].first, count, size, memory)]

@@ -147,3 +147,12 @@ async def test_multi_refuses_a_long_write_that_works_alone(
     assert "send it alone" in str(await in_multi(redis, removal))
     assert "send it alone" in str(await in_multi(redis, removal, "SET other 1"))
     assert await redis(removal) == 1
+
+
+@pytest.mark.parametrize("flag", ["", "GT"])
+async def test_zadd_counts_a_repeated_member_once_and_keeps_its_last_score(
+    redis: RedisClient, flag: str
+) -> None:
+    await redis(f"ZADD k {PAIRS} 1 old")
+    assert await redis(f"ZADD k {flag} 2 new 3 old 4 new 5 old") == 1
+    assert await redis("ZMSCORE k new old") == [b"4", b"5"]
