@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import sys
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -28,6 +30,8 @@ TAG = "{board}"
 """Gives all keys one primary, so that their calls take the same way."""
 SMALL = 100
 BATCH = 1_000
+PROGRESS = 250 * BATCH
+"""Number of loaded members between two lines of progress."""
 PIPELINE = 100
 RANDOM = Random(1)
 
@@ -36,6 +40,7 @@ Call = Callable[[Any, str, bytes], Any]
 
 
 class Server(NamedTuple):
+    name: str
     client: redis.Redis
     processes: Sequence[int]
 
@@ -86,10 +91,13 @@ def key_of(kind: str, size: int) -> str:
 
 
 def load(server: Server, kind: str, size: int) -> None:
+    began = time.monotonic()
     for start in range(0, size, BATCH):
-        LOADS[kind](
-            server.client, key_of(kind, size), [name(n) for n in range(start, min(size, start + BATCH))]
-        )
+        stop = min(size, start + BATCH)
+        LOADS[kind](server.client, key_of(kind, size), [name(n) for n in range(start, stop)])
+        if stop % PROGRESS == 0:
+            seconds = time.monotonic() - began
+            print(f"{server.name}, {kind}: loaded {stop:,} of {size:,} in {seconds:.0f} s", file=sys.stderr)
 
 
 def system(server: Server, kind: str, size: int, call: Call) -> System:
@@ -162,7 +170,7 @@ def nodes_of(build: Path, stack: ExitStack) -> Server:
     flags = ("--redis-listen", "127.0.0.1:0", "--max-memory", "2GiB")
     cluster = stack.enter_context(ProcessCluster(3, *flags, source=build))
     client = stack.enter_context(redis.from_url(cluster.nodes[0].redis_url))
-    return Server(client, [node.process.pid for node in cluster.nodes])
+    return Server("cacheservice", client, [node.process.pid for node in cluster.nodes])
 
 
 def resident_bytes(server: Server) -> float:
@@ -181,7 +189,9 @@ def main() -> None:
     with ExitStack() as stack:
         ours, address = nodes_of(ROOT, stack), stack.enter_context(servers.redis())
         theirs = Server(
-            stack.enter_context(redis.from_url(f"redis://{address}")), [servers.redis_process(address)]
+            "Redis",
+            stack.enter_context(redis.from_url(f"redis://{address}")),
+            [servers.redis_process(address)],
         )
         grown: dict[str, float] = {}
         for kind, size in sizes.items():
